@@ -54,6 +54,7 @@ nav:
       - Rules and limits:
           - reference/launchers.md
           - reference/slurm.md
+          - reference/snapshot.md
           - reference/resuming.md
           - reference/data-sources.md
           - reference/parallelism.md

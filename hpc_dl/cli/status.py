@@ -18,7 +18,8 @@ from hpc_dl.cli.run_status import (
     launched_status,
 )
 from hpc_dl.errors import DataError, OptionError
-from hpc_dl.launch.slurm import record
+from hpc_dl.launch.mirror_keeper import recover
+from hpc_dl.launch.slurm import record, snapshot
 
 _COLOURS = {
     "finished": "green",
@@ -37,7 +38,8 @@ def command(run: str | None, as_json: bool) -> None:
 
     Shows the state, the number of starts, the training progress and remaining time, and why a job
     is pending or has failed. A run whose loss or parameters ended up NaN or infinite has the state
-    `diverged`, and a hung job shows the diagnosis.
+    `diverged`, and a hung job shows the diagnosis. Files that a job sees although they have
+    changed since its submission are named.
 
     Below the table, each run's node-hours over all its restarts are divided into training,
     start-up, data loading, waiting, checkpoints, repeated steps and hangs, followed by its
@@ -55,16 +57,30 @@ def command(run: str | None, as_json: bool) -> None:
         raise OptionError(
             f"nothing was submitted or launched from {Path.cwd()}; name a run directory"
         )
-    found = [status for one in chosen for status in _job_statuses(one, alone=bool(run))]
+    by_run = {one: _job_statuses(one, alone=bool(run)) for one in chosen}
+    found = [status for statuses in by_run.values() for status in statuses]
+    gaps = {one: _check_snapshot(one, statuses) for one, statuses in by_run.items()}
     if as_json:
-        click.echo(json.dumps([_fields(status) for status in found], indent=2))
+        rows = [_fields(x) | {"snapshot": gaps[one]} for one in by_run for x in by_run[one]]
+        click.echo(json.dumps(rows, indent=2))
         return
     console().print(_table(found))
+    for one, lines in gaps.items():
+        for line in lines:
+            click.echo(f"{_relative(one)}: {line}")
     for status in found:
         if (goodput := read_goodput(status.run)) is not None:
             speed = "; ".join(f"{name} {text}" for name, text in speed_rows(status.run, goodput))
             lines = [describe_goodput(goodput), speed, *(goodput.notes if len(found) == 1 else ())]
             click.echo("\n  ".join([f"\n{_relative(status.run)}", *filter(None, lines)]))
+
+
+def _check_snapshot(run: Path, statuses: list[JobStatus]) -> list[str]:
+    """Fetch the last files of killed jobs from their mirrors, and name the snapshot's gaps."""
+    for status in statuses:
+        if status.code is not None:
+            recover(str(status.run), str(run / snapshot.FOLDER))
+    return snapshot.describe_gaps(run, any(status.code is None for status in statuses))
 
 
 def _relative(run: Path) -> Path:

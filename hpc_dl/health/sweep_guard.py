@@ -10,6 +10,7 @@ from contextlib import suppress
 from functools import cache
 from pathlib import Path
 
+from hpc_dl.core.launcher_env import real_path
 from hpc_dl.core.sweep_task import SweepTask, current_task
 from hpc_dl.health.instrumentation import FileEvent, observed, watch_files, watch_steps
 
@@ -33,7 +34,7 @@ class _Guard:
     def __call__(self, event: FileEvent) -> None:
         if event.action == "read" and not event.is_checkpoint:
             return  # Most reads are of samples and modules.
-        path = Path(os.path.realpath(event.path))
+        path = Path(real_path(event.path))
         if event.action == "read":
             if path.exists():  # Otherwise, the script may expect a FileNotFoundError.
                 self._task.check(path, "read")
@@ -41,7 +42,7 @@ class _Guard:
             self._write(path, event.is_checkpoint)
         elif event.action == "rename":
             if not os.path.islink(event.source):
-                self._rename(Path(os.path.realpath(event.source)), path, event.is_checkpoint)
+                self._rename(Path(real_path(event.source)), path, event.is_checkpoint)
         elif not os.path.islink(event.path):
             self._task.check(path, "remove")
             self._task.release(path)

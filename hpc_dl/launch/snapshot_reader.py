@@ -1,284 +1,436 @@
-"""Read a job's code from the snapshot that ``hpc-dl submit`` took, under its original paths.
+"""Make a Python process of a job run in the mirror of its code snapshot.
 
-Only the contents of the files come from the snapshot. ``__file__``, ``sys.path`` and the working
-directory stay as they are, so that a script finds its data and writes its outputs where it would
-without one. A file that the job itself writes is dropped from the snapshot.
+The working directory, ``__file__`` and the imported modules lie in the mirror, so Python, native
+code and other programs all see the same files. An audit hook prepares each operation that changes
+the mirror, so that it takes effect in the project; see `hpc_dl.launch.mirror`.
 
-The snapshot holds a copy of this file as ``sitecustomize.py``, through which it reaches the Python
+A mirror holds a copy of this file as ``sitecustomize.py``, through which it reaches the Python
 processes that a rank starts. Those may belong to another environment, so this file must run on
 Python 3.6, and imports no module that a script might shadow.
 """
 
-import builtins
-import io
+import _thread
 import os
 import sys
 from importlib import machinery
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from typing import Any, Dict, List, Optional, Set, Tuple
+    from typing import Any, List, Optional, Sequence, Set, Tuple
+if TYPE_CHECKING or __package__:
+    from hpc_dl.launch import mirror
+else:
+    import hpc_dl_mirror as mirror
 
-#: Names the snapshot's directory in a job.
-VARIABLE = "HPC_DL_SNAPSHOT"
-#: In that directory: the original paths, separated by null bytes, and the tree of their copies.
-INDEX, FILES = "index", "files"
-_WRITES = os.O_WRONLY | os.O_RDWR
-#: For the audit events that change a path: the positions of each path and of its ``dir_fd``.
-_CHANGES: "Dict[str, List[Tuple[int, int]]]" = {
-    "os.remove": [(0, 1)],
-    "os.rename": [(0, 2), (1, 3)],
-    "shutil.rmtree": [(0, 1)],
-}
-_open = io.open
+#: These name the snapshot's directory and its mirror in a job.
+VARIABLE, MIRROR = "HPC_DL_SNAPSHOT", "HPC_DL_MIRROR"
+_WRITES = os.O_WRONLY | os.O_RDWR | os.O_CREAT
 
 
-class Snapshot:
-    """The files of a snapshot, by their original paths with resolved directories."""
+class Reader:
+    """The view of one process on a mirror. It makes no request that grows with the project."""
 
-    def __init__(self, folder: str) -> None:
-        self.folder = folder
-        with _open(os.path.join(folder, INDEX), "rb") as file:
-            self.files = set(os.fsdecode(file.read()).split("\0")) - {""}
-        self.directories: Set[str] = set()
-        for path in self.files:
-            while os.path.dirname(path) not in self.directories:
-                path = os.path.dirname(path)
-                self.directories.add(path)
-        # Most paths are ruled out by their names, without a request to the file system.
-        self._names = {os.path.basename(path) for path in self.files | self.directories}
-        self._resolved: Dict[str, str] = {}
+    def __init__(self, top: str) -> None:
+        self.mirror = mirror.Mirror(top)
+        self.top, self.snapshot = top, self.mirror.snapshot
+        self._is_first = os.environ.get("RANK", os.environ.get("SLURM_PROCID", "0")) == "0"
+        self._names = {os.path.basename(path) for path in self.snapshot.files}
+        self._checked: Set[str] = set()
+        self._busy: Set[object] = set()
+        self._handlers = {
+            "open": self._open,
+            "os.mkdir": self._mkdir,
+            "os.remove": self._remove,
+            "os.rmdir": self._rmdir,
+            "os.rename": self._rename,
+            "shutil.rmtree": self._rmtree,
+            "os.walk": self._walk,
+            "pathlib.Path.rglob": self._glob,
+            "pathlib.Path.glob": lambda top, text: "**" in str(text) and self._glob(top, text),
+        }
 
-    def original(self, path: "Any") -> str:
-        """Return a path in the form of `files`, or "" if it cannot be in the snapshot."""
-        try:
-            folder, name = os.path.split(os.fsdecode(path))
-            if name not in self._names:
-                return ""
-            if not os.path.isabs(folder):
-                folder = os.path.join(os.getcwd(), folder)
-            if folder not in self._resolved:
-                self._resolved[folder] = os.path.realpath(folder)
-            return os.path.join(self._resolved[folder], name)
-        except Exception:  # It is a file descriptor, or invalid, which the caller will report.
-            return ""
-
-    def copy_of(self, original: str) -> str:
-        """Return the place of a file's copy, whether or not it exists."""
-        return os.path.join(self.folder, FILES, original.lstrip(os.sep))
-
-    def find(self, path: "Any") -> "Optional[str]":
-        """Return the copy of a file, or None if the file itself is to be read."""
-        original = self.original(path)
-        if original in self.files and os.path.exists(self.copy_of(original)):
-            return self.copy_of(original)
-        return None
+    def find(self, path: str) -> "Optional[str]":
+        """Return the place in the mirror of a copied file, or None for any other path."""
+        folder, name = os.path.split(path)
+        if name not in self._names and not self.snapshot.aliases:
+            return None
+        original = os.path.join(os.path.realpath(folder), name)
+        original = self.snapshot.aliases.get(original, original)
+        return self.top + original if original in self.snapshot.files else None
 
     def find_changed(self, path: str) -> "Optional[str]":
-        """Return the copy of a file if the two differ, and otherwise None."""
+        """Return the place in the mirror of a copied file that has changed, and otherwise None."""
         copy = self.find(path)
-        return copy if copy and self.has_changed(self.original(path)) else None
+        return copy if copy and self.snapshot.has_changed(copy[len(self.top) :]) else None
 
-    def find_bytecode(self, path: "Any") -> "Optional[str]":
-        """Return the snapshot's counterpart of a file in ``__pycache__``, or None.
+    def translate(self, arguments: "Sequence[str]") -> "List[str]":
+        """Return a command in which the paths of copied files lead to the mirror."""
+        if not self.snapshot.enters:  # The rank runs a shell script, in the project itself.
+            return list(arguments)
+        words = []
+        for word in arguments:
+            key, equals, value = word.rpartition("=")
+            if os.path.isabs(value):
+                value = self.find(value) or value
+            elif value and not value.startswith("-"):
+                self._show(value)
+            words.append(key + equals + value)
+        return words
 
-        The original's cache would be mistaken for valid after an edit within the same second.
-        """
-        cache, name = os.path.split(os.fsdecode(path))
-        folder, last = os.path.split(cache)
-        if last != "__pycache__":
-            return None
-        copy = self.find(os.path.join(folder, name.partition(".")[0] + ".py"))
-        return copy and os.path.join(os.path.dirname(copy), last, name)
+    def _show(self, name: str) -> None:
+        """Link a path that the user has named, even if it is new or has too many neighbors."""
+        path, is_inside, _ = self._locate(name)
+        if is_inside and path not in self.snapshot.files and os.path.lexists(path):
+            self.mirror.link(path)
 
-    def has_changed(self, original: str) -> bool:
-        """Return whether a file that is read from the snapshot has been edited or removed."""
-        copy = self.copy_of(original)
-        try:
-            stamps = [(info.st_size, info.st_mtime_ns) for info in map(os.stat, (copy, original))]
-            return stamps[0] != stamps[1] and _read(copy) != _read(original)
-        except OSError:
-            return os.path.exists(copy)
+    # --- imports through the project's own paths: PYTHONPATH, editable installs ---------------
 
-    def describe_changes(self) -> str:
-        """Name the files that have changed since the submission, or return "" if none has."""
-        names = [os.path.relpath(path) for path in sorted(self.files) if self.has_changed(path)]
-        more = f" and {len(names) - 5} more files" if len(names) > 5 else ""
-        verb = "has" if len(names) == 1 else "have"
-        return f"{', '.join(names[:5])}{more} {verb} changed since the submission" if names else ""
-
-    def audit(self, event: str, arguments: "Tuple[Any, ...]") -> None:
-        """Drop the files that this process is about to change; an audit hook."""
-        if event == "open":
-            if arguments[2] & _WRITES:
-                self._drop(arguments[0])
-        elif event in _CHANGES:
-            for path, dir_fd in _CHANGES[event]:
-                if arguments[dir_fd : dir_fd + 1] in ((), (-1,), (None,)):
-                    self._drop(arguments[path])
-
-    def _drop(self, path: "Any") -> None:
-        """Remove the copies at or below a path, so that all ranks and later starts read it."""
-        original = self.original(path)
-        if original in self.directories:
-            dropped = [file for file in self.files if file.startswith(original + os.sep)]
-        else:
-            dropped = [original] if original in self.files else []
-        for file in dropped:
-            copy = self.copy_of(file)
-            try:
-                # The job has not seen these edits, and so its new version cannot include them.
-                edited = _read(file) if os.path.isfile(file) and self.has_changed(file) else None
-                os.remove(copy)
-                if edited is not None:
-                    with _open(copy + ".replaced", "wb") as backup:
-                        backup.write(edited)
-                    _say(
-                        f"the job changes {file}, which was edited after the submission; the "
-                        f"edited version is kept as {copy}.replaced"
-                    )
-            except OSError:  # Another rank has dropped it.
-                pass
-
-
-def _read(path: str) -> bytes:
-    with _open(path, "rb") as file:
-        return file.read()
-
-
-def _say(text: str) -> None:
-    os.write(2, os.fsencode(f"hpc-dl: {text}\n"))
-
-
-class _Open:
-    """``open``, reading from a snapshot. Like the built-in, it does not become a bound method."""
-
-    def __init__(self, snapshot: Snapshot) -> None:
-        self.snapshot, self.__wrapped__ = snapshot, builtins.open
-        self.__name__ = self.__qualname__ = "open"
-        self.__module__, self.__doc__ = "io", _open.__doc__
-
-    def __call__(self, file: "Any", mode: "Any" = "r", *args: "Any", **kwargs: "Any") -> "Any":
-        reads = isinstance(mode, str) and not mode.strip("rbt")
-        if reads and len(args) < 6 and kwargs.get("opener") is None:
-            copy = self.snapshot.find(file)
-            if copy is not None:  # With an opener, the file object keeps the original's name.
-                kwargs["opener"] = lambda path, flags: _open_copy(copy, path, flags)
-        return self.__wrapped__(file, mode, *args, **kwargs)
-
-    def __reduce__(self) -> str:
-        return "open"
-
-
-def _open_copy(copy: str, original: str, flags: int) -> int:
-    try:
-        return os.open(copy, flags)
-    except FileNotFoundError:  # Another node has dropped it, which this node's cache did not show.
-        return os.open(original, flags)
-
-
-class _Finder(machinery.FileFinder):
-    """Finds the modules of a directory as they were, even if they have been moved or removed."""
-
-    def __init__(self, path: str, snapshot: Snapshot) -> None:
-        super().__init__(
-            path,
+    def find_directory(self, path: str) -> "Any":
+        """Return the finder of a project directory's mirror; a hook for ``sys.path_hooks``."""
+        folder = os.path.realpath(path)
+        if folder not in self.snapshot.directories or not self.snapshot.in_project(folder):
+            raise ImportError("not in the snapshot", path=path)
+        return machinery.FileFinder(
+            self.top + folder,
             (machinery.ExtensionFileLoader, machinery.EXTENSION_SUFFIXES),
             (machinery.SourceFileLoader, machinery.SOURCE_SUFFIXES),
             (machinery.SourcelessFileLoader, machinery.BYTECODE_SUFFIXES),
         )
-        self._snapshot = snapshot
 
-    def find_spec(self, fullname: str, target: "Any" = None) -> "Optional[machinery.ModuleSpec]":
-        current = super().find_spec(fullname, target)
-        if current is not None and isinstance(current.loader, machinery.ExtensionFileLoader):
-            return current
-        base = os.path.join(self.path, fullname.rpartition(".")[2])
-        for file, is_package in ((os.path.join(base, "__init__.py"), True), (base + ".py", False)):
-            if self._snapshot.find(file) is not None:
-                loader = machinery.SourceFileLoader(fullname, file)
-                spec = machinery.ModuleSpec(fullname, loader, origin=file)
-                spec.has_location = True
-                spec.submodule_search_locations = [base] if is_package else None
-                return spec
-        if current is None and self._snapshot.original(base) in self._snapshot.directories:
-            current = machinery.ModuleSpec(fullname, None)  # a namespace package
-            current.submodule_search_locations = [base]
-        return current
+    def find_spec(self, name: str, path: "Any" = None, target: "Any" = None) -> "Any":
+        """Redirect a package that an editable install finds without ``sys.path``."""
+        if path is not None or name in self._busy:
+            return None
+        self._busy.add(name)
+        try:
+            finders = (x for x in sys.meta_path if x is not self and hasattr(x, "find_spec"))
+            spec = next(filter(None, (x.find_spec(name, path, target) for x in finders)), None)
+        finally:
+            self._busy.discard(name)
+        if spec and type(spec.loader) is machinery.SourceFileLoader and spec.origin:
+            copy = self.find(spec.origin)
+            if copy:
+                spec.origin, spec.loader = copy, machinery.SourceFileLoader(name, copy)
+                spec.cached = None
+                if spec.submodule_search_locations:
+                    spec.submodule_search_locations[0] = os.path.dirname(copy)
+        return spec
+
+    # --- changes to the mirror ----------------------------------------------------------------
+
+    def audit(self, event: str, arguments: "Tuple[Any, ...]") -> None:
+        """Prepare an operation on files; an audit hook. Its errors become the operation's."""
+        handler = self._handlers.get(event)
+        if handler is None or isinstance(arguments[0], int) or _thread.get_ident() in self._busy:
+            return
+        self._busy.add(_thread.get_ident())
+        try:
+            handler(*arguments)  # type: ignore[operator]
+        finally:
+            self._busy.discard(_thread.get_ident())
+
+    def _locate(self, name: "Any", is_exact: bool = False) -> "Tuple[str, bool, bool]":
+        """Find the entry of a mirrored directory that a path names or leads through.
+
+        Args:
+            name: The path.
+            is_exact: Whether to resolve its directory, which asks the file system.
+
+        Returns:
+            The entry's path in the project or "", whether it was named through the mirror, and
+            whether the path ends there.
+        """
+        try:
+            path = os.fsdecode(name).rstrip(os.sep)
+            folder, last = os.path.split(path)
+            path = os.path.abspath(
+                os.path.join(os.path.realpath(folder), last) if is_exact else path
+            )
+        except (OSError, TypeError, ValueError):  # The operation itself reports this.
+            return "", False, False
+        is_inside = path.startswith(self.top + os.sep)
+        entry = path = path[len(self.top) :] if is_inside else path
+        while os.path.dirname(entry) not in self.snapshot.directories:
+            if entry == os.path.dirname(entry):
+                return "", False, False
+            entry = os.path.dirname(entry)
+        if os.path.basename(entry) in mirror.PRIVATE or entry in self.snapshot.aliases:
+            return "", False, False
+        return entry, is_inside, entry == path
+
+    def _whole(self, name: "Any", dir_fd: "Optional[int]") -> "Tuple[str, bool]":
+        """Return the entry that an operation removes or replaces, and whether in the mirror."""
+        if dir_fd not in (None, -1):
+            return "", False
+        path, is_inside, is_whole = self._locate(name, is_exact=True)
+        return (path, is_inside) if is_whole else ("", False)
+
+    def _connect(self, path: str) -> None:
+        """Link an entry that exists in the project, or that the job has created as a directory."""
+        place = self.top + path
+        if path in self.snapshot.directories or self.mirror.target(path):
+            return
+        try:
+            if mirror.is_directory(place) and self.mirror.holds(os.path.dirname(path)):
+                self.mirror.deliver(path)
+            is_left_out = path in self.snapshot.files or self.snapshot.is_hidden(path)
+            if not is_left_out and os.path.lexists(path):
+                self.mirror.link(path)
+        except OSError:  # The operation works in the mirror, and the keeper delivers its result.
+            return
+
+    def _open(self, name: "Any", _mode: "Any", flags: int) -> None:
+        path, is_inside, is_whole = self._locate(name)
+        if not path:
+            return
+        if not flags & _WRITES:
+            if path in self._checked:
+                return
+            if path in self.snapshot.files:
+                if self._is_first and not is_inside:
+                    self._warn_if_changed(path)
+            elif is_inside:
+                self._connect(path)
+                if self.mirror.target(path):  # A dataset's samples cost no further request.
+                    self._checked.add(path)
+            return
+        if not is_whole:
+            self._claim(name)
+            if is_inside or self.snapshot.in_project(path):
+                self._connect(path)
+            return
+        path, is_inside = self._whole(name, None)
+        if path and not mirror.is_directory(self.top + path):
+            self.mirror.release(path)
+            self._complete_rename(path)
+            if flags & os.O_EXCL or not flags & os.O_CREAT:  # These do not create through a link.
+                self._connect(path)
+            elif is_inside or self.snapshot.in_project(path):
+                os.makedirs(os.path.dirname(path), exist_ok=True)
+                self.mirror.link(path)
+
+    def _complete_rename(self, path: str) -> None:
+        """Rename an entry whose link another program has just renamed, before it is overwritten."""
+        if not os.path.lexists(self.top + path) and os.path.lexists(path):
+            folder = os.path.dirname(path)
+            for name in mirror.list_names(self.top + folder):
+                if self.mirror.target(os.path.join(folder, name)) == path:
+                    self.mirror.follow(os.path.join(folder, name))
+
+    def _claim(self, name: "Any", is_tree: bool = False) -> None:
+        """Keep the job's own changes to files that were not copied out of the warnings."""
+        path = os.path.abspath(os.fsdecode(name))
+        path = path[len(self.top) :] if path.startswith(self.top + os.sep) else path
+        watched = self.snapshot.watched
+        below = [x for x in watched if x.startswith(path + os.sep)] if is_tree else []
+        for file in (path, *below):
+            if file in watched:
+                self.mirror.claim(file)
+
+    def _warn_if_changed(self, path: str) -> None:
+        if self.snapshot.has_changed(path) and not self.mirror.target(path):
+            self._checked.add(path)
+            self.snapshot.warn(
+                f"the job reads the current {path}, which has changed since the submission, by a "
+                "path that does not lead through the snapshot"
+            )
+
+    def _mkdir(self, name: "Any", mode: int, dir_fd: int) -> None:
+        path, is_inside, is_whole = self._locate(name) if dir_fd == -1 else ("", False, False)
+        if not is_inside or path in self.snapshot.directories:
+            return
+        if is_whole and self.mirror.holds(os.path.dirname(path)):
+            if self.mirror.target(path) and not os.path.lexists(path):
+                os.remove(self.top + path)  # The entry was removed outside the mirror.
+            os.makedirs(os.path.dirname(path), exist_ok=True)
+            try:
+                os.mkdir(path, mode)
+            except FileExistsError:
+                self.mirror.link(path)
+            else:
+                # Of several ranks, this one goes on to create an empty directory in the mirror.
+                # That is replaced by a link before the next rank's attempt, or at its first use.
+                return
+        self._connect(path)
+
+    def _remove(self, name: "Any", dir_fd: int) -> None:
+        path, is_inside = self._whole(name, dir_fd)
+        if not path and dir_fd == -1 and self._locate(name)[0]:
+            self._claim(name)
+        if path and not mirror.is_directory(self.top + path):
+            self.mirror.release(path)
+            if is_inside:
+                self._connect(path)
+                if self.mirror.target(path) == path:
+                    os.remove(path)
+
+    def _rmdir(self, name: "Any", dir_fd: int) -> None:
+        path, is_inside = self._whole(name, dir_fd)
+        if is_inside:
+            self._connect(path)
+            if self.mirror.target(path) == path:
+                os.rmdir(path)
+                self._leave_empty_directory(path)
+
+    def _rmtree(self, name: "Any", dir_fd: "Optional[int]" = None) -> None:
+        path, is_inside = self._whole(name, dir_fd)
+        if dir_fd in (None, -1) and self._locate(name)[0]:
+            self._claim(name, is_tree=True)
+        if not path or not (is_inside or self.snapshot.in_project(path)):
+            return
+        self._take(path)
+        if is_inside and self.mirror.target(path) == path and mirror.is_directory(path):
+            sys.modules["shutil"].rmtree(path, ignore_errors=True)
+            if not os.path.lexists(path):
+                self._leave_empty_directory(path)
+
+    def _leave_empty_directory(self, path: str) -> None:
+        """Give an operation that refuses links something to remove."""
+        try:
+            os.remove(self.top + path)
+            os.mkdir(self.top + path)
+        except OSError:  # Another rank removes it too.
+            return
+
+    def _take(self, path: str) -> None:
+        """Turn an entry into a link, because the job is about to move or remove it."""
+        self._complete_rename(path)
+        self.mirror.follow(path)
+        self.mirror.release(path)
+        self.mirror.deliver(path, replaces=True, copies=True)
+        self._connect(path)
+
+    def _rename(self, source: "Any", destination: "Any", source_fd: int, target_fd: int) -> None:
+        old, is_old_inside = self._whole(source, source_fd)
+        new, is_new_inside = self._whole(destination, target_fd)
+        for name, dir_fd in ((source, source_fd), (destination, target_fd)):
+            if dir_fd == -1 and self._locate(name)[0]:
+                self._claim(name, os.path.isdir(name))
+        if new and (is_new_inside or self.snapshot.in_project(new)):
+            self._take(new)
+        elif target_fd == -1:
+            through, is_inside, _ = self._locate(destination)
+            if is_inside:
+                self._connect(through)
+        if old and (is_old_inside or self.snapshot.in_project(old)):
+            self._take(old)
+        if not is_old_inside or self.mirror.target(old) != old:
+            return
+        if is_new_inside:
+            os.makedirs(os.path.dirname(new), exist_ok=True)
+            mirror.move(old, new)
+            self.mirror.relink(old, new)  # The operation moves this link to its place.
+        elif os.path.lexists(old):  # The operation must move the entry itself, not a link to it.
+            os.remove(self.top + old)
+            try:
+                mirror.move(old, self.top + old)
+            except OSError as error:
+                # After an OSError, shutil.move would copy the link and then remove its target.
+                self.mirror.link(old)
+                raise RuntimeError(f"cannot move {old}: {error}") from error
+
+    def _walk(self, top: "Any", _down: bool, _error: "Any", follows_links: bool) -> None:
+        if not follows_links:
+            self._glob(top, "")
+
+    def _glob(self, top: "Any", _pattern: "Any") -> None:
+        """Warn of a recursive search that will not enter some directories, since they are links."""
+        path, is_inside, is_whole = self._locate(top)
+        if not (self._is_first and is_inside and is_whole and path in self.snapshot.directories):
+            return
+        if path not in self._checked:
+            self._checked.add(path)
+            folders = (x for x in self.snapshot.directories if mirror.is_below(x, path))
+            paths = (os.path.join(x, name) for x in folders for name in mirror.list_names(x))
+            skipped = [x for x in paths if self.mirror.target(x) and mirror.is_directory(x)]
+            skipped = [x for x in skipped if not os.path.basename(x).startswith(".")]
+            if skipped:
+                self.snapshot.warn(
+                    f"the job searches {path} recursively, which skips "
+                    f"{mirror.enumerate_paths(self.top + x for x in skipped)}: in the code "
+                    "snapshot, these directories are links. Search them by name, or submit with "
+                    "--no-snapshot"
+                )
+
+    def install(self) -> None:
+        """Make this process import from the mirror, and pass its changes on to the project."""
+        sys.path_hooks.insert(0, self.find_directory)
+        sys.path_importer_cache.clear()
+        sys.meta_path.insert(0, self)
+        if not self._is_first:  # A mirror has no bytecode, which thousands would write at once.
+            sys.dont_write_bytecode = True
+        if hasattr(sys, "addaudithook"):
+            sys.addaudithook(self.audit)
 
 
-def install(snapshot: Snapshot) -> None:
-    """Make ``open`` and the import system of this process read from a snapshot."""
-    if hasattr(builtins.open, "snapshot"):  # sitecustomize has installed it.
-        return
-    loader: Any = machinery.SourceFileLoader
-    get_data, set_data, path_stats = loader.get_data, loader.set_data, loader.path_stats
-
-    def read(self: object, path: str) -> "Any":
-        return get_data(self, snapshot.find(path) or snapshot.find_bytecode(path) or path)
-
-    def write(self: object, path: str, data: bytes, **options: int) -> None:
-        bytecode = snapshot.find_bytecode(path)
-        # Each snapshot begins without bytecode, which thousands of ranks would write at once.
-        if bytecode is None or os.environ.get("RANK", "0") == "0":
-            set_data(self, bytecode or path, data, **options)
-
-    def find_directory(path: str) -> _Finder:
-        if os.path.realpath(path) not in snapshot.directories:
-            raise ImportError("not in the snapshot", path=path)
-        return _Finder(path, snapshot)
-
-    # Patching the class also covers editable installs and spec_from_file_location().
-    loader.get_data, loader.set_data = read, write
-    loader.path_stats = lambda self, path: path_stats(self, snapshot.find(path) or path)
-    sys.path_hooks.insert(0, find_directory)
-    sys.path_importer_cache.clear()
-    builtins.open = io.open = _Open(snapshot)
-    if "tokenize" in sys.modules:  # Tracebacks, TorchScript and Triton read source through it.
-        vars(sys.modules["tokenize"])["_builtin_open"] = builtins.open
-    if hasattr(sys, "addaudithook"):
-        open_code = io.open_code
-        io.open_code = lambda path: open_code(snapshot.find(path) or path)
-        sys.addaudithook(snapshot.audit)
+def installed() -> "Optional[Reader]":
+    """Return this process's reader, which ``sitecustomize`` may have installed."""
+    found: Any = next((x for x in sys.meta_path if hasattr(x, "find_changed")), None)
+    return found  # type: ignore[no-any-return]
 
 
-def activate(reports: bool) -> "Optional[Snapshot]":
-    """Install the job's snapshot, if it has one, in this process and its children.
+def activate(reports: bool) -> "Optional[Reader]":
+    """Enter the job's mirror, if it has a snapshot, with this process and its children.
 
     Args:
-        reports: Whether to log the files that have changed, which one rank should.
+        reports: Whether this is the rank that logs what has changed in an earlier release's run.
+
+    Raises:
+        LaunchError: The snapshot or its mirror is missing.
     """
-    folder = os.environ.get(VARIABLE)
-    if not folder:
-        return None
+    from hpc_dl.errors import LaunchError
+
+    folder, top, reader = os.environ.get(VARIABLE), os.environ.get(MIRROR), installed()
+    if not folder or reader is not None:
+        return reader
     try:
-        snapshot = Snapshot(folder)
+        if not top:
+            return _activate_earlier(folder, reports)
+        reader = Reader(top)
     except OSError as error:
-        if reports:
-            _say(f"running the current code, because its snapshot cannot be read: {error}")
-        return None
-    inherited = os.environ.get("PYTHONPATH", "")
-    if folder in inherited.split(os.pathsep):  # A parent process has done all this.
-        return snapshot
-    os.environ["PYTHONPATH"] = folder + (os.pathsep + inherited if inherited else "")
-    changes = snapshot.describe_changes() if reports else ""
-    if changes:
-        _say(f"{changes}; running the submitted code")
-    install(snapshot)
-    return snapshot
+        raise LaunchError(
+            f"the code snapshot cannot be read ({error}); run `hpc-dl resume` with --code current "
+            "to use the files as they are now"
+        ) from None
+    paths = [os.path.join(top, mirror.HOME), os.environ.get("PYTHONPATH", "")]
+    os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
+    if reader.snapshot.enters and os.getcwd() in reader.snapshot.directories:
+        os.environ["PWD"] = top + os.getcwd()
+        os.chdir(os.environ["PWD"])
+    reader.install()
+    return reader
+
+
+def _activate_earlier(folder: str, reports: bool) -> "Any":
+    """Activate a snapshot of an earlier release, with the reader that it holds."""
+    path = os.path.join(folder, "sitecustomize.py")
+    earlier = type(sys)("hpc_dl_earlier_reader")
+    exec(compile(mirror.read(path), path, "exec"), vars(earlier))
+    snapshot = earlier.Snapshot(folder)
+    if reports:
+        # It has no record of which copies the job has dropped itself, by writing to their files.
+        missing = [x for x in snapshot.files if not os.path.exists(snapshot.copy_of(x))]
+        if missing:
+            mirror.say(
+                f"the job reads the current {mirror.enumerate_paths(missing)}: it has written "
+                "them, or their copies were purged"
+            )
+    return earlier.activate(reports)
 
 
 def _customize_site() -> None:
-    """Install the snapshot that holds this file, and import the ``sitecustomize`` that it hides."""
+    """Install the mirror that holds this file, and import the ``sitecustomize`` that it hides."""
     folder = os.path.dirname(os.path.abspath(__file__))
     sys.path[:] = [entry for entry in sys.path if os.path.abspath(entry) != folder]
-    snapshot = Snapshot(folder)
-    arguments = getattr(sys, "argv", [""])
-    if snapshot.find_changed(arguments[0]):
-        # The interpreter reads the script of `python SCRIPT` in C, so let this file run it.
-        python = getattr(sys, "orig_argv", [])[1 : -len(arguments)]
-        os.execv(sys.executable, [sys.executable, *python, __file__, *arguments])
-    install(snapshot)
+    reader = Reader(os.path.dirname(folder))
+    script, *arguments = getattr(sys, "argv", [""])
+    copy = reader.find(script)
+    if copy:  # The interpreter has already chosen the script, by a path outside the mirror.
+        words = getattr(sys, "orig_argv", None)
+        words = words or os.fsdecode(mirror.read("/proc/self/cmdline")).split("\0")[:-1]
+        options = words[1 : -len(arguments) - 1]
+        os.execv(sys.executable, [sys.executable, *options, copy, *arguments])
+    reader.install()
     this = sys.modules.pop("sitecustomize")
     try:
         __import__("sitecustomize")
@@ -289,19 +441,5 @@ def _customize_site() -> None:
         sys.modules.setdefault("sitecustomize", this)
 
 
-def _run_script() -> None:
-    """Run the script in ``sys.argv[1]`` as ``python SCRIPT`` would."""
-    del sys.argv[0]
-    path = os.path.join(os.getcwd(), sys.argv[0])
-    if not getattr(sys.flags, "safe_path", False):
-        sys.path[0] = os.path.dirname(os.path.realpath(path))
-    main = sys.modules["__main__"] = type(sys)("__main__")
-    loader = machinery.SourceFileLoader("__main__", path)
-    vars(main).update(__file__=path, __loader__=loader, __cached__=None, __builtins__=builtins)
-    exec(compile(loader.get_data(path), path, "exec"), vars(main))
-
-
 if __name__ == "sitecustomize":
     _customize_site()
-elif __name__ == "__main__":
-    _run_script()

@@ -55,6 +55,7 @@ OPTIONAL = (
     *("torch.parallel", "torch.pipelining", "torch.strategies", "torch.sync_batch_norm"),
     *("torch.zero", "torch.operators", "torch.lightning", "torch.transformers"),
     *("launch.elastic", "launch.slurm", "launch.staging", "launch.snapshot_reader"),
+    *("launch.mirror", "launch.mirror_keeper"),
 )
 
 FRAMEWORKS = ("torch", "tensorflow", "keras", "mpi4py", "horovod", "numba")

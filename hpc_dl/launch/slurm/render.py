@@ -110,7 +110,9 @@ def render(template: str, settings: Settings, work: JobSpec, given: Iterable[str
     name = _name(template)
     values = _values(settings, work)
     try:
-        if unused := sorted(set(given) - _used_settings(environment, name)):
+        used = _used_settings(environment, name)
+        values["is_supervised"] = "supervisor" in used
+        if unused := sorted(set(given) - used):
             raise OptionError(
                 f"the template {template!r} does not use {', '.join(unused)}; remove the setting, "
                 f"or choose another template ({', '.join(templates())})"

@@ -1,31 +1,36 @@
 """Copy a job's code and configuration files into its run directory.
 
-`hpc_dl.launch.snapshot_reader` makes the ranks read these copies.
+The job runs in a mirror of the project that is made of these copies; see `hpc_dl.launch.mirror`.
 """
 
 import importlib.metadata
 import json
 import os
 import shutil
+from collections import deque
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from copy import deepcopy
+from dataclasses import dataclass, field
 from itertools import islice
 from pathlib import Path
-from typing import NamedTuple
 from urllib.parse import unquote, urlsplit
 
 from hpc_dl.core.programs import git
-from hpc_dl.launch import snapshot_reader
+from hpc_dl.launch import mirror, mirror_keeper, snapshot_reader
 from hpc_dl.launch.slurm import record
 
 #: The snapshot's place in a run directory.
 FOLDER = Path("slurm", "snapshot")
 #: The limits of a snapshot, and of the search for its files.
 MAX_FILES, MAX_BYTES, MAX_DIRECTORIES = 5000, 64 << 20, 5000
+#: The most entries beside its files, which a job must link, and the most other files to watch.
+MAX_ENTRIES, MAX_WATCHED = 50_000, 5000
 #: A larger configuration file is data.
 MAX_CONFIGURATION_BYTES = 256 << 10
 #: A directory with this many entries and no source file among them holds data.
 _MANY_ENTRIES = 500
+_CODE = (".py", ".sh")
 _CONFIGURATION = (".yaml", ".yml", ".toml", ".gin", ".ini", ".cfg")
 #: Files that mark the root of a project, and a directory that holds an environment or a run.
 _ROOT_MARKERS = (".git", ".project-root", "pyproject.toml", "setup.py")
@@ -33,53 +38,109 @@ _FOREIGN_MARKERS = {"pyvenv.cfg", "conda-meta", record.SUBMIT}
 _SKIPPED = {"__pycache__", "site-packages", "dist-packages", "node_modules"}
 #: Unless they are packages, these directories hold the outputs of tools.
 _TOOL_OUTPUTS = {"wandb", "mlruns", "lightning_logs", "multirun"}
-#: At the top of a project, these directories may hold code, but no configuration.
-_DATA = {"data", "datasets", "checkpoints", "logs", "out", "output", "outputs", "results", "runs"}
+#: At the top of a project, these directories hold no configuration. Unless they are packages, they
+#: are linked as a whole, since a recursive search of a mirror would not enter their subdirectories.
+_INPUTS = {"data", "datasets"}
+_OUTPUTS = {"checkpoints", "logs", "out", "output", "outputs", "results", "runs"}
+#: The list of copies, from which an earlier release reads the snapshot, as in a container.
+_INDEX = "index"
 
 
-class Selection(NamedTuple):
-    """The files for a snapshot, and a warning for each directory that was too large for it."""
+@dataclass
+class Selection:
+    """The content of a snapshot. `mirror.Snapshot` describes the fields.
 
-    files: Sequence[Path] = ()
-    warnings: Sequence[str] = ()
+    Args:
+        files: The files to copy, with their sizes. There is no snapshot if there are none.
+        warnings: What the snapshot lacks.
+    """
+
+    files: dict[Path, int] = field(default_factory=dict)
+    warnings: list[str] = field(default_factory=list)
+    aliases: dict[Path, Path] = field(default_factory=dict)
+    watched: set[Path] = field(default_factory=set)
+    closed: dict[Path, str] = field(default_factory=dict)
+    roots: list[Path] = field(default_factory=list)
+    cwd: Path = field(default_factory=Path.cwd)
+    enters: bool = True
+
+    def add(self, path: Path) -> None:
+        """Add a file in a resolved directory, and its target if it is a link."""
+        target = path.resolve() if path.is_symlink() else path
+        self.files[target] = target.stat().st_size
+        if target != path:
+            self.aliases[path] = target
 
 
 class _TooLargeError(Exception):
     """A directory exceeds a limit, which is the message."""
 
 
-def select(command: Sequence[str], with_configuration: bool) -> Selection:
+def select(command: Sequence[str], with_configuration: bool, is_shell: bool = False) -> Selection:
     """Select the files of the project that a command runs from the working directory.
 
     Args:
         command: The script, or ``-m`` and a module, followed by its arguments.
-        with_configuration: Whether to include configuration files besides Python source.
+        with_configuration: Whether to include configuration files besides source files.
+        is_shell: Whether it is a shell script. That stays in the project, because commands such as
+            ``rm -r``, ``mv`` and ``find`` would act on a mirror's links instead of their targets.
     """
     script = None if command[0] == "-m" else Path(command[0])
-    sizes: dict[Path, int] = {}
+    chosen = Selection(enters=not is_shell)
     if script is not None:
-        sizes[script.parent.resolve() / script.name] = script.stat().st_size
-    # The worker has imported parts of hpc_dl before it reads the snapshot.
-    done, warnings = {Path(__file__).resolve().parents[2]}, list[str]()
+        chosen.add(script.parent.resolve() / script.name)
+    # The worker has imported parts of hpc_dl before it enters the mirror.
+    done = {Path(__file__).resolve().parents[2]}
     for number, root in enumerate(_roots(script)):
-        visited, found, total = set(done), dict(sizes), sum(sizes.values())
+        visited, found = set(done), deepcopy(chosen)
         try:
-            for path, size in _walk(root, visited, with_configuration):
-                total += 0 if path in found else size
-                found[path] = size
-                if len(found) > MAX_FILES or total > MAX_BYTES:
-                    raise _TooLargeError(f"{MAX_FILES:,} files or {MAX_BYTES >> 20} MB of code")
+            _walk(root, visited, found, with_configuration)
         except _TooLargeError as error:
-            warnings.append(
+            chosen.warnings.append(
                 f"{root} holds more than {error}, so the job will run "
                 f"{'the code there' if number else 'its code'} as it is at each start; list data "
                 "and outputs in .gitignore, or pass --no-snapshot"
             )
             if not number:  # An old script might not work with new modules.
-                return Selection((), warnings)
+                return Selection(warnings=chosen.warnings)
         else:
-            done, sizes = visited, found
-    return Selection(sorted(sizes), warnings)
+            done, chosen = visited, found
+            chosen.roots.append(root)
+    for word in command[1:]:
+        _add_argument(word.rpartition("=")[2], chosen, with_configuration)
+    # A link to a directory must lead to its mirror, if it has one.
+    mirrored = {folder for path in chosen.files for folder in path.parents}
+    chosen.aliases = {
+        link: target
+        for link, target in chosen.aliases.items()
+        if target in chosen.files or (target in mirrored and link.parent in mirrored)
+    }
+    return chosen
+
+
+def _add_argument(word: str, chosen: Selection, with_configuration: bool) -> None:
+    """Copy the file that an argument names if it is a configuration, and otherwise watch it."""
+    if not (os.path.isfile(word) and os.access(word, os.R_OK)):
+        return
+    path = Path(word).parent.resolve() / Path(word).name
+    if path in chosen.files or path in chosen.aliases:
+        return
+    if with_configuration and word.endswith((*_CODE, *_CONFIGURATION, ".json")):
+        is_small = path.stat().st_size <= MAX_CONFIGURATION_BYTES
+        is_data = any(
+            path.is_relative_to(root / name) for root in chosen.roots for name in _INPUTS | _OUTPUTS
+        )
+        is_crowded = len(mirror.list_names(str(path.parent), MAX_FILES)) >= _MANY_ENTRIES
+        if is_small and not is_data and not is_crowded:
+            chosen.watched.discard(path)
+            chosen.add(path)
+            return
+        if is_small and not word.endswith(".json"):
+            chosen.warnings.append(
+                f"{word} lies among data or outputs, so the job will read it as it is at each "
+                "start; to keep this version, copy it next to the script"
+            )
+    chosen.watched.add(path)
 
 
 def _roots(script: Path | None) -> list[Path]:
@@ -106,15 +167,17 @@ def _editable() -> Iterator[str]:
                 yield unquote(urlsplit(origin["url"]).path)
 
 
-def _walk(root: Path, visited: set[Path], with_configuration: bool) -> Iterator[tuple[Path, int]]:
-    """Yield the source files below a directory with their sizes, and add to ``visited``."""
+def _walk(root: Path, visited: set[Path], found: Selection, with_configuration: bool) -> None:
+    """Add the files below a directory to ``found``, and its directories to ``visited``."""
     if root in visited:
         return
     options = ("-z", "--others", "--ignored", "--exclude-standard", "--directory")
     ignored = {root / name for name in git(root, "ls-files", *options, timeout=10).split("\0")}
-    pending = [(root, with_configuration)]
+    # Each directory comes with the name of the data directory that it lies in, if any, and with
+    # whether its code is copied.
+    pending, links = deque([(root, "", True)]), 0
     while pending:
-        folder, configures = pending.pop()
+        folder, data, copies = pending.popleft()
         if folder in visited:
             continue
         visited.add(folder)
@@ -122,23 +185,45 @@ def _walk(root: Path, visited: set[Path], with_configuration: bool) -> Iterator[
             raise _TooLargeError(f"{MAX_DIRECTORIES:,} directories")
         entries = _list(folder, is_root=folder == root)
         has_code = any(entry.name.endswith(".py") for entry in entries)
+        configures, before = with_configuration and not data, len(found.files)
         for entry in entries:
             path = Path(entry.path)
-            if entry.name.startswith(".") or entry.name in _SKIPPED or path in ignored:
-                continue
+            is_wanted = not entry.name.startswith(".") and path not in ignored
             with suppress(OSError):  # It is a broken link, or has just been removed.
                 if entry.is_dir():
+                    if entry.is_symlink() and copies:
+                        found.aliases[path] = path.resolve()
                     is_doubtful = entry.is_symlink() or entry.name in _TOOL_OUTPUTS
-                    if not is_doubtful or (path / "__init__.py").exists():
-                        holds_data = folder == root and entry.name in _DATA
-                        pending.append((path.resolve(), configures and not holds_data))
-                elif entry.name.endswith(".py"):
-                    if entry.is_file() and os.access(path, os.R_OK):
-                        yield path, entry.stat().st_size
-                elif configures and _is_configuration(path, root, has_code) and entry.is_file():
-                    size = entry.stat().st_size
-                    if size <= MAX_CONFIGURATION_BYTES and os.access(path, os.R_OK):
-                        yield path, size
+                    is_data = folder == root and entry.name in _INPUTS | _OUTPUTS
+                    is_plain = (is_doubtful or is_data) and not (path / "__init__.py").exists()
+                    if is_wanted and entry.name not in _SKIPPED and not (is_doubtful and is_plain):
+                        inner = entry.name if is_data else data
+                        pending.append((path.resolve(), inner, copies and not is_plain))
+                    continue
+                is_code = entry.name.endswith(_CODE)
+                is_source = is_code or (configures and _is_configuration(path, root, has_code))
+                if is_source and is_wanted and copies and _can_copy(entry, is_code):
+                    found.add(path)
+                elif is_source and copies:  # Otherwise, it would be taken for a new file.
+                    found.watched.add(path)
+                elif len(found.watched) < MAX_WATCHED and data not in _OUTPUTS:
+                    is_setting = entry.name.endswith((*_CONFIGURATION, ".env"))
+                    if is_setting or path not in ignored:
+                        found.watched.add(path)
+        if len(found.files) > MAX_FILES or sum(found.files.values()) > MAX_BYTES:
+            raise _TooLargeError(f"{MAX_FILES:,} files or {MAX_BYTES >> 20} MB of code")
+        if len(found.files) > before or folder == root:
+            links += len(entries)
+        if links > MAX_ENTRIES:
+            raise _TooLargeError(f"{MAX_ENTRIES:,} entries beside its code")
+        if configures and entries:
+            json_too = [".json"] if _is_configuration(folder / "any.json", root, False) else []
+            found.closed[folder] = " ".join([*_CODE, *_CONFIGURATION, *json_too])
+
+
+def _can_copy(entry: os.DirEntry[str], is_code: bool) -> bool:
+    is_readable = entry.is_file() and os.access(entry, os.R_OK)
+    return is_readable and (is_code or entry.stat().st_size <= MAX_CONFIGURATION_BYTES)
 
 
 def _list(folder: Path, is_root: bool) -> list[os.DirEntry[str]]:
@@ -150,7 +235,7 @@ def _list(folder: Path, is_root: bool) -> list[os.DirEntry[str]]:
             is_data = len(entries) == _MANY_ENTRIES and not (has_source or is_root)
             if is_data and not os.path.exists(folder / "__init__.py"):
                 return []
-            entries += listing
+            entries += islice(listing, MAX_ENTRIES)
     except OSError:
         return []
     is_foreign = any(entry.name in _FOREIGN_MARKERS for entry in entries)
@@ -166,22 +251,52 @@ def _is_configuration(path: Path, root: Path, is_beside_code: bool) -> bool:
     return is_named or not folders.isdisjoint(("conf", "config", "configs"))
 
 
-def write(files: Sequence[Path], folder: Path) -> None:
+def write(chosen: Selection, folder: Path) -> None:
     """Copy files into a new snapshot, which only its owner can read."""
     folder.mkdir(mode=0o700)
-    (folder / snapshot_reader.INDEX).write_bytes(b"\0".join(map(os.fsencode, files)))
-    shutil.copyfile(snapshot_reader.__file__, folder / "sitecustomize.py")
-    snapshot = snapshot_reader.Snapshot(str(folder))
-    for path in files:
-        copy = Path(snapshot.copy_of(str(path)))
-        copy.parent.mkdir(parents=True, exist_ok=True)
+    records = [("cwd", str(chosen.cwd), "enters" if chosen.enters else "")]
+    for path in sorted(chosen.files):
+        copy = f"{folder / mirror.FILES}{path}"
+        os.makedirs(os.path.dirname(copy), exist_ok=True)
         with suppress(FileNotFoundError):  # It has just been removed.
             shutil.copy2(path, copy)  # The modification time shows later that it is unchanged.
+            records.append(("copy", str(path), f"{mirror.stamp(copy)} {mirror.checksum(copy)}"))
+    watched = sorted(map(str, chosen.watched - chosen.files.keys()))
+    records += [("watch", path, mirror.stamp(path)) for path in watched]
+    records += [("alias", str(link), str(target)) for link, target in chosen.aliases.items()]
+    records += [("closed", str(path), suffixes) for path, suffixes in chosen.closed.items()]
+    records += [("root", str(root), "") for root in chosen.roots]
+    (folder / mirror.MANIFEST).write_bytes(mirror.encode(records))
+    (folder / _INDEX).write_bytes(b"\0".join(map(os.fsencode, sorted(chosen.files))))
+    shutil.copyfile(mirror.__file__, folder / mirror_keeper.LIBRARY)
+    shutil.copyfile(mirror_keeper.__file__, folder / mirror_keeper.KEEPER)
+    shutil.copyfile(snapshot_reader.__file__, folder / mirror_keeper.READER)
 
 
 def describe_changes(run: Path) -> str:
     """Name the files that differ from a run's snapshot; "" if none does or there is no snapshot."""
-    try:
-        return snapshot_reader.Snapshot(str(run / FOLDER)).describe_changes()
-    except OSError:
-        return ""
+    folder = run / FOLDER
+    with suppress(OSError):
+        return mirror.Snapshot(str(folder)).describe_changes()
+    with suppress(OSError):  # An earlier release has taken it.
+        paths = filter(None, os.fsdecode((folder / _INDEX).read_bytes()).split("\0"))
+        copies = {path: mirror.checksum(f"{folder / mirror.FILES}{path}") for path in paths}
+        changed = [x for x, content in copies.items() if content not in ("", mirror.checksum(x))]
+        return mirror.have_changed(changed)
+    return ""
+
+
+def describe_gaps(run: Path, is_active: bool) -> list[str]:
+    """Name what a run's jobs have read, or will read, in another state than at its submission.
+
+    Args:
+        run: The run directory.
+        is_active: Whether a job is queued or running. Later changes do not concern an ended one.
+    """
+    lines: list[str] = []
+    with suppress(OSError):
+        lines += os.fsdecode((run / FOLDER / mirror.NOTES).read_bytes()).splitlines()
+    if is_active:
+        with suppress(OSError):
+            lines.append(mirror.Snapshot(str(run / FOLDER)).describe_visible_changes())
+    return list(filter(None, dict.fromkeys(lines)))

@@ -6,16 +6,23 @@ import re
 import shutil
 import subprocess
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
+from hpc_dl.launch import mirror_keeper
+from hpc_dl.launch.mirror import Snapshot
 from hpc_dl.launch.slurm import record, snapshot
 from hpc_dl.launch.slurm.submission import submit_environment
-from hpc_dl.launch.snapshot_reader import Snapshot
+from hpc_dl.launch.snapshot_reader import Reader
 from unit.launch.test_slurm_submission import here, hpc_dl, write_history  # noqa: F401
 
 PATH = os.environ["PATH"]
+GOLDEN = Path(__file__).parents[2] / "golden"
 #: Reads code and configuration in every common way, and data and outputs by both kinds of path.
 TRAIN = """\
 import importlib.resources, importlib.util, inspect, io, multiprocessing, pickle, pkgutil, runpy
@@ -99,16 +106,55 @@ def python(*arguments: str, **variables: str) -> "subprocess.CompletedProcess[st
     return done
 
 
-def start(**variables: str) -> "subprocess.CompletedProcess[str]":
-    """Run one rank as the job script would."""
-    (folder,) = re.findall(r"export HPC_DL_SNAPSHOT=(\S+)", Path("run/job.sbatch").read_text())
-    command = record.read(Path("run")).command
-    return python("-m", "hpc_dl.launch.worker", *command, HPC_DL_SNAPSHOT=folder, **variables)
+def start_keeper(run: str = "run") -> "subprocess.Popen[str]":
+    program = Path(run, snapshot.FOLDER, mirror_keeper.KEEPER).absolute()
+    command = [sys.executable, "-IS", str(program), os.path.abspath(run)]
+    pipes: dict[str, Any] = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
+    return subprocess.Popen(command, text=True, **pipes)
+
+
+@contextmanager
+def job(run: str = "run", is_killed: bool = False) -> Iterator[dict[str, str]]:
+    """Provide the mirror as the supervisor would; yield the job's variables, later with its log."""
+    with start_keeper(run) as keeper:
+        top = keeper.stdout.readline().strip()
+        assert os.path.isabs(top), (top, keeper.communicate(timeout=240))
+        variables = {
+            "HPC_DL_SNAPSHOT": os.path.abspath(run / snapshot.FOLDER),
+            "HPC_DL_MIRROR": top,
+        }
+        try:
+            yield variables
+        finally:
+            if is_killed:
+                keeper.kill()
+            variables["log"] = keeper.communicate(timeout=240)[1]
+
+
+def start(run: str = "run", **variables: str) -> "subprocess.CompletedProcess[str]":
+    """Run one rank as the job script would. Its output has the project's paths."""
+    command = record.read(Path(run)).command
+    with job(run) as own:
+        done = python("-m", "hpc_dl.launch.worker", *command, **own, **variables)
+    done.stdout = done.stdout.replace(own["HPC_DL_MIRROR"], "")
+    done.stderr = own["log"] + done.stderr
+    return done
 
 
 def copied(project: Path) -> set[str]:
     files = Snapshot(str(project / "run" / snapshot.FOLDER)).files
     return {os.path.relpath(path, project) for path in files if path.startswith(f"{project}/")}
+
+
+def tree(folder: Path) -> dict[str, str]:
+    """Return the files below a directory with their content, and its links and directories."""
+    found = {}
+    for parent, directories, files in os.walk(folder):
+        directories[:] = [x for x in directories if x not in (".hpc-dl", "__pycache__", "run")]
+        for path in (Path(parent, name) for name in directories + files):
+            content = "link" if path.is_symlink() else "/" if path.is_dir() else path.read_text()
+            found[str(path.relative_to(folder))] = content
+    return found
 
 
 @pytest.mark.parametrize(
@@ -131,7 +177,7 @@ def test_a_job_behaves_as_python_did_at_its_submission(
     assert "v2 v2 v2" in python(*command, **site).stdout
     done = start(**site)
     assert done.stdout == expected
-    assert re.search(r"configs/train\.yaml, .* more files have changed since the sub", done.stderr)
+    assert re.search(r"configs/train\.yaml, .* more have changed since the sub", done.stderr)
 
 
 def test_modules_may_be_removed_as_by_switching_branches(project: Path) -> None:
@@ -192,8 +238,14 @@ def test_an_editable_install_is_included(
 def test_data_outputs_and_environments_are_left_out(
     project: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    wanted = ["train.py", "data/prepare.py", "configs/data/a.yaml", "configs/b.json", "c.toml"]
-    others = ["data/meta.yaml", "outputs/1/config.yaml", "wandb/run/code.py", "results.json"]
+    wanted = ["train.py", "tools/a.sh", "configs/data/a.yaml", "configs/b.json", "c.toml"]
+    others = [
+        "data/prepare.py",
+        "data/meta.yaml",
+        "outputs/1/config.yaml",
+        "wandb/run/code.py",
+        "results.json",
+    ]
     others += ["env/pyvenv.cfg", "env/a.py", "old/submit.json", "old/a.yaml", ".hidden/a.py"]
     others += ["ignored/a.py", "model.pt", "model/config.json", "images/0/a.yaml"]
     others += [f"images/{number}.jpg" for number in range(600)]
@@ -263,7 +315,216 @@ def test_a_shell_script_and_its_python_script_run_as_submitted(project: Path) ->
     command = ("-m", "hpc_dl.launch.shell", str(project / "job" / "train.sh"), "a b")
     plain = ["bash", *command[2:]]
     expected = subprocess.check_output(plain, env={"PATH": PATH}, text=True, timeout=240)
-    folder = str(project / "run" / snapshot.FOLDER)
-    assert python(*command, HPC_DL_SNAPSHOT=folder).stdout == expected
     create(project, {name: text.replace("v1", "edited") for name, text in files.items()})
-    assert python(*command, HPC_DL_SNAPSHOT=folder).stdout == expected
+    (project / "job" / "train.py").unlink()
+    with job() as variables:
+        assert python(*command, **variables).stdout == expected
+    assert "but shell commands see the current files" in variables["log"]
+
+
+def test_all_ways_to_look_at_the_project_agree(project: Path) -> None:
+    script = """\
+import builtins, ctypes, io, os, subprocess, sys
+print(sorted(os.listdir("conf")), os.path.exists("conf/new.yaml"), os.stat("conf/a.yaml").st_size)
+print(ctypes.CDLL(None).access(b"conf/gone.yaml", 0), type(open), open is io.open)
+print(*(open(word.rpartition("=")[2]).read() for word in sys.argv[1:]), flush=True)
+print(open("linked/a.yaml").read(), open("alias.yaml").read(), flush=True)
+subprocess.run("cat conf/*; sh tool.sh", shell=True, check=True)
+"""
+    names = ["conf/a.yaml", "conf/gone.yaml", "trials/a.json", "trials/b.json"]
+    create(project, {"train.py": script, "tool.sh": "echo v1"} | dict.fromkeys(names, "v1"))
+    (project / "linked").symlink_to("conf")
+    (project / "alias.yaml").symlink_to(project / "conf/a.yaml")
+    arguments = ("trials/a.json", f"--other={project}/trials/b.json")
+    submit("train.py", "--", *arguments)
+    expected = python("train.py", *arguments).stdout
+    create(project, dict.fromkeys([*names, "conf/new.yaml", "tool.sh"], "echo later"))
+    (project / "conf/gone.yaml").unlink()
+    done = start()
+    assert done.stdout == expected
+    assert "conf/gone.yaml, conf/new.yaml" in done.stderr
+
+
+#: Changes files in every common way, and prints what it finds afterwards.
+WRITER = """\
+import ctypes, os, shutil, sqlite3, subprocess, tempfile
+from pathlib import Path
+here, libc = Path(__file__).parent, ctypes.CDLL(None)
+print(open("../neighbor/x").read())
+os.mkdir("new"); os.makedirs("deep/er"); os.mkdir("empty"); os.mkdir("../beside")
+for name in ("new/a", "deep/er/a", "old/b", "top", here / "lib/made.yaml", "../beside/a"):
+    Path(name).write_text("1")
+with open("log", "a") as file:
+    file.write("2")
+shutil.rmtree("stale"); os.mkdir("stale"); Path("stale/fresh").write_text("3")
+os.remove("unwanted"); os.rmdir("hollow")
+os.rename("model", "model.old"); Path("model.tmp").write_text("4"); os.replace("model.tmp", "model")
+os.rename("moved", "old/moved"); os.rename("old/back", "back"); os.rename("deep", "deeper")
+descriptor, name = tempfile.mkstemp(dir="."); os.write(descriptor, b"5"); os.replace(name, "best")
+with tempfile.TemporaryDirectory(dir=".") as folder:
+    Path(folder, "x").write_text("")
+os.symlink("new", "latest")
+libc.mkdir(b"native", 0o777); os.write(libc.creat(b"native/a", 0o666), b"6")
+os.write(libc.creat(b"weights", 0o666), b"7")
+subprocess.run("echo 8 >shell; sed -i s/0/9/ edited.yaml; mv renamed other", shell=True, check=True)
+subprocess.run(["mv", "top", "top.1"], check=True); Path("top").write_text("again")
+shutil.move("new/a", "taken"); shutil.move("log", "old"); os.rename("lib", "package")
+print(sorted(set(os.listdir()) - {"run", ".hpc-dl", "calls"}), os.listdir("stale"), open("model").read())
+"""
+
+
+def test_a_job_changes_the_project_as_python_would(
+    project: Path, tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    names = ["log", "stale/a", "unwanted", "model", "moved/a", "old/back", "best", "renamed"]
+    files = {f"work/{name}": "0" for name in (*names, "edited.yaml", "lib/a.py")}
+    control, subject = tmp_path_factory.mktemp("control"), tmp_path_factory.mktemp("subject")
+    for folder in (control, subject):
+        create(folder, files | {"work/train.py": WRITER, "neighbor/x": "data"})
+        (folder / "work/hollow").mkdir()
+    monkeypatch.chdir(control / "work")
+    expected = python("train.py").stdout
+    monkeypatch.chdir(subject / "work")
+    submit("train.py")
+    done = start()
+    assert done.stderr == ""
+    assert done.stdout == expected
+    (subject / "work/calls").unlink()  # The stand-in for sbatch writes it.
+    assert tree(subject) == tree(control)
+
+
+def test_the_files_of_a_killed_job_are_in_the_project(project: Path) -> None:
+    script = """\
+import ctypes, os
+os.makedirs("out/1"); open("out/1/a", "w").write("1"); open("b", "w").write("2")
+os.write(ctypes.CDLL(None).creat(b"native", 0o666), b"3")
+print(os.path.abspath("out/1/a"))
+"""
+    create(project, {"train.py": script})
+    submit("train.py")
+    with job(is_killed=True) as variables:
+        printed = python("-m", "hpc_dl.launch.worker", "train.py", **variables).stdout.strip()
+    assert (Path("out/1/a").read_text(), Path("b").read_text()) == ("1", "2")
+    os.rename("run", "renamed")
+    with job("renamed"):
+        assert Path("native").read_text() == "3"
+    assert Path(printed).read_text() == "1"
+
+
+def test_the_keeper_passes_changes_both_ways_and_never_deletes(project: Path) -> None:
+    create(project, {"train.py": "", "kept/a": "", "gone": ""})
+    submit("train.py")
+    keeper = mirror_keeper.build(Snapshot(str(project / "run" / snapshot.FOLDER)), "run")
+    inside = Path(keeper.mirror.top + str(project))
+    create(inside, {"made/a": "1", "both": "job", "shared/a": "2"})
+    create(project, {"STOP": "", "both": "other", "shared/b": "3"})
+    (inside / "kept").unlink()
+    (project / "gone").unlink()
+    keeper.update()
+    assert not (project / "made").exists()  # It might be temporary.
+    keeper.update()
+    assert ((inside / "STOP").exists(), os.path.lexists(inside / "gone")) == (True, False)
+    found = tree(project)
+    assert [found[name] for name in ("made/a", "shared/a", "shared/b", "kept/a")] == [*"123", ""]
+    assert {text for name, text in found.items() if name.startswith("both")} == {"job", "other"}
+    notes = "\n".join(snapshot.describe_gaps(project / "run", is_active=False))
+    assert "both was also created" in notes
+    assert "link to" in notes
+    assert keeper.close(0)
+    assert not (inside / "train.py").exists()
+    assert (inside / "made/a").read_text() == "1"  # The job may have recorded this path.
+
+
+def test_ranks_may_create_the_same_directories_at_once(project: Path) -> None:
+    script = """\
+import os
+for rank in range(4):
+    if not os.fork():
+        for number in range(100):
+            os.makedirs(f"out{number}/logs", exist_ok=True)
+            open(f"out{number}/logs/{rank}", "w").close()
+        os._exit(0)
+print([os.wait()[1] for _ in range(4)])
+"""
+    create(project, {"train.py": script})
+    submit("train.py")
+    done = start()
+    assert done.stdout == "[0, 0, 0, 0]\n", done.stderr
+    assert len(list(project.glob("out*/logs/*"))) == 400
+
+
+def test_what_the_job_still_sees_is_named_in_the_log_and_the_status(project: Path) -> None:
+    script = f"import os; list(os.walk('.')); print(open('{project}/a.yaml').read())"
+    names = ["a.yaml", "prompts/first.txt", "data/prepare.py"]
+    create(project, {"train.py": script} | dict.fromkeys(names, "v1"))
+    submit("train.py")
+    create(project, dict.fromkeys(names, "later"))
+    (project / "101").write_text("PENDING\n")
+    visible = "data/prepare.py, prompts/first.txt have changed since the submission, and the job"
+    assert visible in " ".join(hpc_dl("status", "run").output.split())
+    log, status = start().stderr, " ".join(hpc_dl("status", "run").output.split())
+    for text in (visible, f"reads the current {project}/a.yaml", "recursively, which skips"):
+        assert (text in log, text in status) == (True, True)
+
+
+def test_a_purged_copy_is_never_replaced_by_a_changed_file(project: Path) -> None:
+    create(project, {"train.py": "import a", "a.py": "print('v1')"})
+    submit("train.py")
+    copy = Path(Snapshot(str(project / "run" / snapshot.FOLDER)).copy_of(str(project / "a.py")))
+    copy.unlink()
+    assert start().stdout == "v1\n"
+    copy.write_text("")
+    create(project, {"a.py": "print('v2')"})
+    answer, _ = start_keeper().communicate(timeout=240)
+    assert re.match("the code snapshot has lost a.py, .* --code current", answer)
+
+
+def test_a_copied_run_has_its_own_mirror_even_in_a_read_only_project(project: Path) -> None:
+    create(project, {"train.py": "print('v1'); open('out', 'w')"})
+    submit("train.py")
+    shutil.copytree("run", "copy", copy_function=shutil.copyfile)
+    shutil.rmtree("run")
+    create(project, {"train.py": "", ".hpc-dl": "No directory can be created here, even by root."})
+    assert start("copy").stdout == "v1\n"
+    assert (project / "out").is_file()
+
+
+def test_a_rank_asks_no_more_of_the_file_system_in_a_larger_project(
+    project: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    counts = []
+    for size in (1, 50):
+        create(project, {f"lib{number}/a.py": "" for number in range(size)})
+        submit("train.py")
+        with job() as variables, monkeypatch.context() as patch:
+            calls = [Mock(wraps=getattr(os, name)) for name in ("stat", "lstat", "scandir")]
+            for name, call in zip(("stat", "lstat", "scandir"), calls, strict=True):
+                patch.setattr(os, name, call)
+            Reader(variables["HPC_DL_MIRROR"]).translate(["train.py", str(project / "train.py")])
+        counts.append([call.call_count for call in calls])
+    assert counts[0] == counts[1]
+
+
+def test_a_snapshot_of_an_earlier_release_is_read_by_its_own_reader(project: Path) -> None:
+    create(project, {"train.py": "print('v1')", "purged.py": ""})
+    folder = project / "run" / snapshot.FOLDER
+    files = {f"files{project}/train.py": "print('v1')"}
+    files["index"] = f"{project}/train.py\0{project}/purged.py"
+    files["sitecustomize.py"] = (GOLDEN / "snapshot_reader.py.txt").read_text()
+    create(folder, files)
+    create(project, {"train.py": "print('v2')"})
+    assert snapshot.describe_changes(project / "run").startswith("train.py has changed")
+    done = python("-m", "hpc_dl.launch.worker", "train.py", HPC_DL_SNAPSHOT=str(folder))
+    assert done.stdout == "v1\n"
+    assert "reads the current purged.py" in done.stderr
+
+
+def test_a_template_without_the_supervisor_has_a_mirror_too(project: Path) -> None:
+    template = '#!/bin/bash\n{% include "_environment.j2" %}\n'
+    template += "python3 -m hpc_dl.launch.worker {{ command | words }} &\nwait\n"
+    create(project, {"own.j2": template, "train.py": "open('out', 'w').write('v1')"})
+    submit("train.py", "--template", "own.j2")
+    create(project, {"train.py": ""})
+    variables = {"PATH": PATH, "HPC_DL_MONITOR": "0"}
+    subprocess.run(["bash", "run/job.sbatch"], env=variables, capture_output=True, timeout=240)
+    assert (project / "out").read_text() == "v1"
