@@ -1,5 +1,6 @@
 """``hpc-dl logs``: print or follow the log of a Slurm job."""
 
+import io
 import itertools
 import re
 import shlex
@@ -70,7 +71,7 @@ def command(run: str | None, follow: bool, lines: int, task: int | None, raw: bo
                 # Check before reading, so that the last read includes all of the job's output.
                 ended = _has_ended(folder, task)
                 next_call = time.monotonic() + next(intervals)
-            new = log.read().splitlines(keepends=True)
+            new = log.readlines()
             click.echo(b"".join(new if raw else merge_repeats(new)), nl=False)
             time.sleep(0.0 if ended else MIN_INTERVAL)
 
@@ -107,8 +108,8 @@ def _show_last(log: BinaryIO, lines: int, raw: bool = False) -> None:
     found, start, length = list[bytes](), end, _CHUNK
     while start and len(found) <= lines:
         start = log.seek(max(0, end - length))
-        # Skip the partial line.
-        read = log.read(end - start).splitlines(keepends=True)[bool(start) :]
+        # Skip the partial line. The carriage returns of a progress bar do not end a line.
+        read = io.BytesIO(log.read(end - start)).readlines()[bool(start) :]
         found = read if raw else merge_repeats(read)
         if length >= _MAX_MERGED and len(read) > lines:
             break

@@ -24,6 +24,7 @@ from hpc_dl.cli.run_health import (
     describe_hang,
     final_failure,
     format_bytes,
+    format_hours,
     memory_table,
     memory_warnings,
     percent,
@@ -56,10 +57,11 @@ from hpc_dl.launch.slurm import record
 from hpc_dl.launch.slurm.jobs import duration
 from hpc_dl.launch.slurm.record import write_private
 from hpc_dl.launch.slurm.settings import Settings
+from hpc_dl.launch.slurm.supervisor import CANCEL, PREEMPTION, Ending
 from hpc_dl.observe import step_times
 from hpc_dl.observe.divergence import describe_divergence, read_rollbacks
 from hpc_dl.observe.heartbeat import Heartbeat, read_heartbeats
-from hpc_dl.observe.metrics import is_number, read_metrics
+from hpc_dl.observe.metrics import is_number, read_intact
 from hpc_dl.observe.provenance import Start, read_starts
 from hpc_dl.observe.run_directory import METRICS, SUMMARY
 from hpc_dl.observe.step_times import Line
@@ -272,11 +274,11 @@ def _goodput_table(goodput: Goodput | None, speed: TableRows) -> GoodputTable:
     classes = {name: name.replace(" ", "-") for name in goodput.categories}
     hours = {classes[name]: value for name, value in goodput.categories.items()}
     rows = [
-        (classes[name], name, shorten(hours[classes[name]]), percent(part), _CATEGORIES[name])
+        (classes[name], name, format_hours(hours[classes[name]]), percent(part), _CATEGORIES[name])
         for name, part in goodput.fractions.items()
     ]
     lines = describe_goodput(goodput), "; ".join(map(" ".join, speed)), *goodput.notes
-    bar, total = stacked_bar(hours, goodput.node_hours), shorten(goodput.node_hours)
+    bar, total = stacked_bar(hours, goodput.node_hours), format_hours(goodput.node_hours)
     return GoodputTable(list(filter(None, lines)), bar, rows, total, goodput.notes)
 
 
@@ -301,10 +303,12 @@ def _read_json(path: Path, notes: list[str]) -> dict[str, Any]:
 
 def _read_records(path: Path, notes: list[str]) -> list[dict[str, Any]]:
     try:
-        return read_metrics(path) if path.exists() else []
+        records, damage = read_intact(path) if path.exists() else ([], "")
     except DataError as error:
         notes.append(f"The metrics could not be read: {error}.")
         return []
+    notes += [f"{damage}."] if damage else []
+    return records
 
 
 def _read_submission(run: Path, notes: list[str]) -> record.Record | None:
@@ -324,21 +328,32 @@ def _state(run: Path, summary: Mapping[str, Any], runs_now: bool) -> tuple[str, 
     if summary:
         return "complete", "good", ""
     done, outcome = progress(run, runs_now), record.outcome(run)
+    ending = record.ending(run) if (run / "slurm").is_dir() else launched_ending(run)
+    is_saved = ending is not None and ending.message.startswith("saved")
+    if not runs_now and _will_restart(run, ending):
+        return f"{'checkpointed' if is_saved else 'requeued'}, waiting to resume", "", done
     if (hang := current_hang(run)) is not None:
         return "hung" if runs_now else "stopped while hung", "bad", describe_hang(run, hang)
     if runs_now:
         return "running", "", done
     if (failure := final_failure(run)) is not None and outcome != "stopped":
         return "failed", "bad", failure[1]
-    ending = record.ending(run) if (run / "slurm").is_dir() else launched_ending(run)
     outcome = "" if ending is None else ending.state
     if ending is not None and outcome == "failed":
         return "failed", "bad", ending.message
     if outcome == "finished":
         return "complete", "good", done
-    if ending is not None and ending.code == os.EX_TEMPFAIL and ending.message.startswith("saved"):
-        return "checkpointed, waiting to resume", "", done
+    if ending is not None and ending.code == os.EX_TEMPFAIL and is_saved:
+        return f"checkpointed and {'cancelled' if ending.cause == CANCEL else 'stopped'}", "", done
     return "stopped before completion", "bad", done
+
+
+def _will_restart(run: Path, ending: Ending | None) -> bool:
+    """Return whether the last that the supervisor has logged is that the job goes on."""
+    last = next((event.words for event in reversed(record.history(run))), "")
+    if last.endswith("; Slurm ends the job"):  # Somebody has cancelled it, or requeued it.
+        return ending is not None and ending.cause == PREEMPTION
+    return last.endswith(("; requeued", "; the next job of the chain continues"))
 
 
 def _task_states(run: Path, submitted: record.Record | None) -> dict[str, str]:

@@ -90,7 +90,7 @@ def _period(hang: Hang, ledgers: Sequence[Ledger]) -> Period:
 
 def describe_goodput(goodput: Goodput) -> str:
     """Return the node-hours and their division on one line."""
-    whole = f"{shorten(goodput.node_hours)} node-hours"
+    whole = f"{format_hours(goodput.node_hours)} node-hours"
     parts = ", ".join(f"{percent(part)} {name}" for name, part in goodput.fractions.items())
     return f"{whole}: {parts}" if parts else whole
 
@@ -108,6 +108,11 @@ def speed_rows(run: Path, goodput: Goodput) -> list[tuple[str, str]]:
         "MFU": "" if goodput.mfu is None else percent(goodput.mfu),
     }
     return [(name, text) for name, text in rows.items() if text]
+
+
+def format_hours(hours: float) -> str:
+    """Format node-hours without an exponent."""
+    return f"{hours:.6f}".rstrip("0").rstrip(".") if hours < 0.001 else shorten(hours)
 
 
 def percent(fraction: float) -> str:

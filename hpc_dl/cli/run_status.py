@@ -220,9 +220,11 @@ def progress(folder: Path, running: bool) -> str:
         return _last_step(folder) or _counted_steps(folder)
     done = f"{100 * position.step // max(1, position.steps)} %"
     left = position.left(time.time())
-    if position.step == position.steps or left is None or not running:
+    if position.step == position.steps or not left or not running:
         return done
-    return f"{done}, {duration(left)} left"
+    # After a requeue, the position is that of the previous start until the first step.
+    starts = (x.time for x in record.history(folder) if x.words.startswith("started on "))
+    return done if position.time < max(starts, default=0) else f"{done}, {duration(left)} left"
 
 
 def _last_step(folder: Path) -> str:

@@ -1,5 +1,7 @@
 """``hpc-dl submit``, and the job options that it shares with ``sweep`` and ``scaling``."""
 
+import os
+import re
 import shlex
 import sys
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -13,16 +15,17 @@ import click
 from hpc_dl.cli.checks.site import check_job
 from hpc_dl.cli.options import as_horovod_option
 from hpc_dl.cli.run_status import jobs_of, wait_for
-from hpc_dl.core.launcher_env import AS_HOROVOD, EXCLUDE_SLOW
+from hpc_dl.core.launcher_env import AS_HOROVOD, EXCLUDE_SLOW, real_path
 from hpc_dl.errors import MissingComponentError, OptionError
 from hpc_dl.launch.slurm import jobs, record
 from hpc_dl.launch.slurm.jobs import ids
 from hpc_dl.launch.slurm.render import unset_settings, warn_short_time
-from hpc_dl.launch.slurm.resources import SHORT_OPTIONS
+from hpc_dl.launch.slurm.resources import SHORT_OPTIONS, gpus_per_node, parse_option
 from hpc_dl.launch.slurm.settings import Settings, describe_settings, merge, read
 from hpc_dl.launch.slurm.site import DEFAULT, load, sites
 from hpc_dl.launch.slurm.stage_options import warn_unnamed_data
-from hpc_dl.launch.slurm.submission import label, prepare, submit
+from hpc_dl.launch.slurm.submission import Submission, label, prepare, submit
+from hpc_dl.launch.snapshot_reader import MIRROR
 from hpc_dl.observe import make_run_folder
 
 #: Settings that have their own command-line option, with its type and help text.
@@ -78,19 +81,52 @@ SBATCH_OPTIONS = {
 _METAVARS = {"stage_data": "PATH", "hang_timeout": "SECONDS"}
 
 
+#: The sections of --help. All other options come last.
+_SECTIONS = {
+    "Resources": "site nodes tasks-per-node gpus-per-node cpus-per-task mem time",
+    "Resources in sbatch's other forms": "gres gpus gpus-per-task ntasks ntasks-per-node "
+    "cpus-per-gpu mem-per-cpu mem-per-gpu",
+    "Scheduling": "partition account qos constraint reservation nodelist exclude job-name after "
+    "dependency array sbatch-arg",
+    "Code and data": "module shell-per as-horovod snapshot run-dir stage-data stage-env "
+    "stage-background",
+    "Fault tolerance": "elastic grow hang-timeout exclude-slow",
+}
+
+
 class ScriptCommand(click.Command):
     """A command that runs a script, whose own options come after ``--``."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Parse the arguments; on an unknown option, explain that script options follow ``--``."""
+        """Parse the arguments; on an unknown option, explain how to pass it on."""
+        if mirror := os.environ.get(MIRROR):  # The new job outlives the mirror of this one.
+            os.chdir(real_path(os.curdir))
+            args = [word.replace(mirror + os.sep, os.sep) for word in args]
+        typed = list(args)
         try:
             return super().parse_args(ctx, args)
         except click.NoSuchOption as error:
             text = f"{error.format_message()} Put the script's own options after `--`."
-            name = f"--{SHORT_OPTIONS.get(error.option_name[1:], '')}"
+            given = error.option_name
+            name = f"--{SHORT_OPTIONS[given[1:]]}" if given[1:] in SHORT_OPTIONS else given
             if any(name in parameter.opts for parameter in self.params):
-                text += f" For sbatch's {error.option_name}, use {name}."
+                text += f" For sbatch's {given}, use {name}."
+            else:
+                word = next((x for x in typed if x.startswith(f"{name}=")), "")
+                form = shlex.quote(word) if word else f"{name}[=VALUE]"
+                text += f" If it is an option of sbatch, pass --sbatch-arg={form}."
             raise click.UsageError(text, ctx) from None
+
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """Write the options in sections."""
+        rest = self.get_params(ctx)
+        for title, names in (*_SECTIONS.items(), ("Other options", "")):
+            chosen = [x for name in names.split() for x in rest if f"--{name}" in x.opts]
+            records = [x.get_help_record(ctx) for x in (chosen if names else rest)]
+            rest = [x for x in rest if x not in chosen]
+            if any(records):
+                with formatter.section(title):
+                    formatter.write_dl([one for one in records if one])
 
 
 class JobRequest(NamedTuple):
@@ -338,7 +374,7 @@ def submit_job(
         click.echo(submission.script, nl=False)
         missing = unset_settings(submission.record.template, merge(submission.record.settings))
         click.echo(f"optional settings left unset: {', '.join(missing)}", err=True)
-        for warning in submission.warnings:
+        for warning in (*submission.warnings, *_warn_single_core(submission, settings, job)):
             warn(warning)
         return
     with _run_directory(job) as folder:
@@ -353,12 +389,32 @@ def submit_job(
     shown = run.relative_to(Path.cwd()) if run.is_relative_to(Path.cwd()) else run
     click.echo(f"submitted job {ids(submitted.jobs)}; its run directory is {shown}")
     named = shlex.quote(str(shown))
-    click.echo(f"  hpc-dl status {named}\n  hpc-dl logs -f {named}", err=True)
+    first = re.search(r"^#SBATCH --array=(\d+)", submission.script, re.MULTILINE)
+    task = f" --task {first[1]}" if first else ""
+    click.echo(f"  hpc-dl status {named}\n  hpc-dl logs -f {named}{task}", err=True)
     unnamed = warn_unnamed_data(merged, submission.work)
-    for hint in filter(None, (*submission.warnings, warn_short_time(merged), unnamed)):
+    hints = (*submission.warnings, *_warn_single_core(submission, settings, job))
+    for hint in filter(None, (*hints, warn_short_time(merged), unnamed)):
         warn(hint)
     if job.wait:
         sys.exit(wait_for(run))
+
+
+def _warn_single_core(
+    submission: Submission, given: Mapping[str, Any], job: JobRequest
+) -> list[str]:
+    """Warn if GPU ranks get the default of one core. No other number fits every site's nodes."""
+    settings = merge(submission.record.settings)
+    if settings.cpus_per_task > 1 or not gpus_per_node(settings):
+        return []
+    for layer in (given, load(job.site).settings):
+        options = (parse_option(text).name for text in layer.get("sbatch_args", ()))
+        if "cpus_per_task" in layer or any(name.startswith("cpus-per-") for name in options):
+            return []
+    return [
+        "each rank gets one CPU core, which is rarely enough to load data for a GPU; pass "
+        "--cpus-per-task or --cpus-per-gpu, or set cpus_per_task in a site profile"
+    ]
 
 
 def warn(text: str) -> None:

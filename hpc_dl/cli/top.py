@@ -2,12 +2,19 @@
 
 import heapq
 import math
+import os
+import select
+import sys
+import termios
 import time
-from collections.abc import Iterator, Sequence
+import tty
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from statistics import median
 
 import click
+from rich import box
 from rich.console import Console, Group, RenderableType
 from rich.live import Live
 from rich.markup import escape
@@ -57,8 +64,8 @@ def command(run: str | None, once: bool, show_all: bool = False) -> None:
     Shows each rank's step, throughput, gradient staleness and last heartbeat, and the fraction of
     time it spends on data loading, computation, gradient reduction and waiting for other ranks.
     Below the table are stragglers, the size changes of an elastic job, each node's host and device
-    memory, the last rollback, and the diagnosis if the job hangs. Exits when the run ends. In a
-    pipe or a file, prints a new table every second.
+    memory, the last rollback, and the diagnosis if the job hangs. Exits on q, or when the run
+    ends. In a pipe or a file, prints a new table every second.
 
     For a script that does not call hvd.report, up to 8 ranks are shown, with the steps since their
     start.
@@ -83,14 +90,38 @@ def command(run: str | None, once: bool, show_all: bool = False) -> None:
     if once:
         console.print(_read_screen(folder, beats, show_all))
         return
-    tables = (_read_screen(folder, latest, show_all) for latest in _follow(folder, reader, beats))
     if not console.is_interactive:  # `Live` would print nothing until it exits.
-        for table in tables:
-            console.print(table)
+        for latest in _follow(folder, reader, beats, time.sleep):
+            console.print(_read_screen(folder, latest, show_all))
         return
-    with Live(next(tables), console=console) as live:
-        for table in tables:
-            live.update(table)
+    with _keyboard() as quits, Live(console=console) as live:
+        for latest in _follow(folder, reader, beats, quits):
+            live.update(_read_screen(folder, latest, show_all), refresh=True)
+
+
+@contextmanager
+def _keyboard() -> Iterator[Callable[[float], object]]:
+    """Yield a function that waits for some seconds, and returns True as soon as q is pressed."""
+    if not sys.stdin.isatty():
+        yield time.sleep
+        return
+    terminal = sys.stdin.fileno()
+
+    def quits(seconds: float) -> bool:
+        end = time.monotonic() + seconds
+        while select.select([terminal], [], [], max(0.0, end - time.monotonic()))[0]:
+            keys = os.read(terminal, 64)
+            if not keys or b"q" in keys.lower():  # Without keys, the terminal has hung up.
+                return True
+        return False
+
+    mode = termios.tcgetattr(terminal)
+    tty.setcbreak(terminal)
+    try:
+        yield quits
+    finally:
+        with suppress(termios.error):
+            termios.tcsetattr(terminal, termios.TCSADRAIN, mode)
 
 
 def _is_alive(run: Path) -> bool:
@@ -98,15 +129,19 @@ def _is_alive(run: Path) -> bool:
 
 
 def _follow(
-    run: Path, reader: HeartbeatReader, beats: list[Heartbeat]
+    run: Path, reader: HeartbeatReader, beats: list[Heartbeat], wait: Callable[[float], object]
 ) -> Iterator[list[Heartbeat]]:
-    """Yield the heartbeats at every interval, and once more after the run has ended."""
+    """Yield the heartbeats at every interval, and once more after the run has ended.
+
+    It also ends when ``wait``, which is given the interval, returns true.
+    """
     latest = beats
     # Fresh heartbeats save a large job the further reads.
     while not all(missed_heartbeats(latest, time.time(), LATE_INTERVALS)) or _is_alive(run):
         beats = latest or beats
         yield beats
-        time.sleep(INTERVAL)
+        if wait(INTERVAL):
+            return
         latest = reader.read()
     yield beats  # The run may have ended because it diverged.
 
@@ -130,7 +165,7 @@ def _read_screen(run: Path, beats: list[Heartbeat], show_all: bool) -> Group:
         parts = [ledger_table(ledgers, time.time())]
     if nodes := read_memory(run):
         columns, rows, caption = memory_table(nodes)
-        table = Table(*columns, caption=caption or None)
+        table = _table(columns, caption or None)
         for row in rows:
             table.add_row(*map(Text, row))
         parts.append(table)
@@ -143,12 +178,23 @@ def _read_screen(run: Path, beats: list[Heartbeat], show_all: bool) -> Group:
     return Group(*parts, *(Text(warning, "red") for warning in warnings))
 
 
+def _table(columns: Sequence[str], caption: str | None = None) -> Table:
+    """Return a table without borders, so that ten columns fit into 80 characters."""
+    table = Table(caption=caption, box=box.SIMPLE_HEAD, show_edge=False, padding=0)
+    for title in columns:
+        # Headings wrap between words; only a name that is too long is folded.
+        is_fixed = " " not in title and title not in ("host", "node")
+        width = max(map(len, title.split()), default=0)
+        table.add_column(title, overflow="fold", no_wrap=is_fixed, min_width=width)
+    return table
+
+
 def ledger_table(ledgers: Sequence[Ledger], now: float) -> Table:
     """Return a table of the ranks that keep a ledger, for a script without heartbeats."""
     size = max(ledger.sizes[-1] for ledger in ledgers)[1]
     caption = f"showing {len(ledgers)} of {size:,} ranks" if len(ledgers) < size else None
     columns = ("rank", "host", "steps", "steps/s", "data", "checkpoint", "last step")
-    table = Table(*columns, caption=caption)
+    table = _table(columns, caption)
     for ledger in ledgers:
         since = max(ledger.sizes[0][0], ledger.time - RECENT_SECONDS)
         recent, seconds = ledger.between(since, ledger.time), ledger.time - since or math.inf
@@ -189,8 +235,9 @@ def make_table(
     """
     counted = beats[0].counted if beats else "samples"
     parts = ("data", "compute", "reduction") if times and len(times.ranks) == len(beats) else ()
-    columns = (f"{counted}/s", *parts, "waiting", "staleness", "last heartbeat")
-    table = Table("rank", "host", "step", *columns)
+    is_stale = any(beat.staleness is not None for beat in beats)
+    columns = (f"{counted}/s", *parts, "waiting", *["staleness"] * is_stale, "last heartbeat")
+    table = _table(("rank", "host", "step", *columns))
     notes = [change.describe() for change in changes[-CHANGES:]]
     if times is not None and times.slow is not None:
         notes.insert(0, times.slow.describe())
@@ -217,7 +264,7 @@ def make_table(
             f"{beat.images_per_second:.1f}",
             *shares,
             "-" if waiting is None else f"{waiting:.0%}",
-            "-" if beat.staleness is None else str(beat.staleness),
+            *["-" if beat.staleness is None else str(beat.staleness)] * is_stale,
             f"{max(0.0, now - beat.time):.0f} s ago",
             style="red" if late else None,
         )
