@@ -31,7 +31,7 @@ from hpc_dl.checkpoint.model_metadata import (
     describe_parameters,
 )
 from hpc_dl.checkpoint.node_local.nodes import open_level
-from hpc_dl.checkpoint.ownership import own_directory, owner_facts
+from hpc_dl.checkpoint.ownership import check_owner, own_directory, owner_facts
 from hpc_dl.checkpoint.planner import Planner
 from hpc_dl.checkpoint.restore import restore
 from hpc_dl.checkpoint.rollback import (
@@ -123,8 +123,9 @@ class Checkpointer:
 
         Args:
             directory: A directory that all ranks can access. It is created if necessary, and must
-                not be in use by another job. If several tasks of a sweep name the same directory,
-                all but the first get a subdirectory of it.
+                not be in use by another job, or hold the checkpoints of a run with another
+                command, unless ``HPC_DL_CONTINUE_FROM`` names that run. If several tasks of a sweep
+                name the same directory, all but the first get a subdirectory of it.
             keep: The number of checkpointed steps with finite parameters to keep, or None for all.
             every_steps: Save at every multiple of this many steps.
             every_seconds: Save this many seconds after the previous save.
@@ -150,7 +151,8 @@ class Checkpointer:
         Raises:
             OptionError: A number is out of range, or the redundancy is unknown or needs more nodes.
             MissingComponentError: ``redundancy`` needs a library that is not installed.
-            CheckpointError: The directory is not writable or is in use. Raised on every rank.
+            CheckpointError: The directory is not writable, is in use, or belongs to another run.
+                Raised on every rank.
         """
         for name, value in (("keep", keep), ("keep_every", keep_every)):
             if value is not None and value < 1:
@@ -301,6 +303,7 @@ class Checkpointer:
             self._end_step(step, synchronised or meeting, loss)
 
     def _end_step(self, step: int, synchronised: bool, loss: Any) -> None:
+        self._folder.check_writable()
         if synchronised and self.policy.rolls_back:
             raise OptionError(
                 "on_divergence='rollback' is not supported with an asynchronous strategy, whose "
@@ -648,6 +651,7 @@ class Checkpointer:
         Raises:
             CheckpointError: This save or the previous one failed. Raised on every rank.
         """
+        self._folder.check_writable()
         self._deferred, self._last_step = None, step
         with clock.saving():
             self._reopen_if_membership_changed()
@@ -1148,7 +1152,9 @@ class CheckpointDirectory:
         """The job's time limit, as a Unix time."""
         self._node_local, self._owner = node_local, ""
         # This runs git, so do it once: all ranks would wait for it at every reopening.
-        self._facts = facts() | owner_facts()
+        self._facts = facts()
+        self._refusal = ""
+        """The error for a save, if the checkpoints are those of another run."""
         self.models: dict[str, Any] = {}
         """The configurations of the tracked models, which `track` may add after the opening."""
         self._facts[MODELS_KEY] = self.models
@@ -1179,11 +1185,19 @@ class CheckpointDirectory:
             return socket.gethostname(), token, self.deadline
 
         def merge(found: list[Any]) -> Any:
-            return sorted({host for host, _, _ in found}), *found[0][1:]
+            # After a membership change, the job may have saved here, and need not look again.
+            refusal = self._refusal if self.hosts else check_owner(self.root)
+            return sorted({host for host, _, _ in found}), *found[0][1:], refusal, owner_facts()
 
-        what = f"opening {self.root}"
-        self.hosts, self._owner, self.deadline = ranks.run_on_all_ranks(what, lock, merge)
+        opened = ranks.run_on_all_ranks(f"opening {self.root}", lock, merge)
+        self.hosts, self._owner, self.deadline, self._refusal, owner = opened
         store = Store(self.root, self.lock)
         redundancy = self._redundancy if redundant else None
         level = open_level(self._node_local, redundancy, store, ranks)
-        return Destination(store, ranks, self._facts | {"hosts": self.hosts}, level, Planner())
+        provenance = self._facts | owner | {"hosts": self.hosts}
+        return Destination(store, ranks, provenance, level, Planner())
+
+    def check_writable(self) -> None:
+        """Raise a `CheckpointError` if the checkpoints are another run's, and may only be read."""
+        if self._refusal:
+            raise CheckpointError(self._refusal)

@@ -1,4 +1,4 @@
-"""Record which run wrote a checkpoint, and give each task of a sweep its own directory."""
+"""Keep the checkpoints of different runs, and of the tasks of a sweep, apart."""
 
 import logging
 import os
@@ -8,9 +8,17 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from hpc_dl.checkpoint.coordination import RanksOverCollectives
+from hpc_dl.checkpoint.format.files import exists, on_disk
 from hpc_dl.checkpoint.store import Entry, Store
 from hpc_dl.comm import Communicator
-from hpc_dl.core.launcher_env import RUN_DIR
+from hpc_dl.core.launcher_env import real_path
+from hpc_dl.core.run_identity import (
+    Author,
+    current_author,
+    describe_refusal,
+    may_continue,
+    may_load,
+)
 from hpc_dl.core.sweep_task import SHARED_PATHS, SweepTask, current_task
 from hpc_dl.errors import CheckpointError
 
@@ -19,15 +27,35 @@ log = logging.getLogger("hpc_dl.checkpoint")
 
 def owner_facts() -> dict[str, str]:
     """Return the entries of a manifest that name this run and its task, if it has them."""
-    run, task = os.environ.get(RUN_DIR), current_task()
-    facts = {"run": run and os.path.abspath(run), "task": task and task.name}
+    task = current_task()
+    facts = {**current_author()._asdict(), "task": task and task.name}
     return {name: value for name, value in facts.items() if value}
 
 
 def log_other_owner(entry: Entry) -> None:
     """Log whose checkpoint this run continues from, unless it is its own."""
-    if entry.manifest.facts.get("run") != owner_facts().get("run"):
-        log.warning("continuing from %s, which was saved by %s", entry.folder, _writer(entry))
+    author, this = Author.from_facts(entry.manifest.facts), current_author()
+    is_same_run = (author.run, author.run_id) == (this.run, this.run_id)
+    if not is_same_run or (not this.run and author.command and author.words != this.words):
+        log.warning("continuing from %s, which was saved by %s", entry.folder, author)
+
+
+def check_owner(root: Path) -> str:
+    """Return why this run may load the checkpoints in a directory but not add any, or "".
+
+    Raises:
+        CheckpointError: They belong to another run, and may not even be loaded.
+    """
+    entries = Store(root).entries()
+    if not entries:
+        return ""
+    author, this = Author.from_facts(entries[0].manifest.facts), current_author()
+    if may_continue(root, author, this):
+        return ""
+    refusal = describe_refusal(root, author, this)
+    if not may_load(author, this):
+        raise CheckpointError(refusal)
+    return refusal
 
 
 def own_directory(named: Path, comm: Communicator) -> Path:
@@ -49,25 +77,30 @@ def own_directory(named: Path, comm: Communicator) -> Path:
 
 def _subdirectory(named: Path, task: SweepTask) -> str:
     """Return the name of the task's subdirectory, or an empty string if it needs none."""
-    root = Path(os.path.realpath(named))
+    root = Path(real_path(named))
     if not task.needs_claim(root):
         return ""
-    if not (root / task.name).exists():
+    if not exists(root / task.name):
         # Listed before the claim is read, because a task claims the directory before it saves.
         entries = Store(root).entries()
         if task.owner(root) is not None or not entries or _has_settings(entries[0], task):
             if task.claim(root) == task.folder.name:
                 return ""
-        elif not any(root.glob("task-*")) and not _differs_only_in_settings(entries[0], task):
+        elif not _has_task_folders(root) and not _differs_only_in_settings(entries[0], task):
             # The script may save here, or it may load pretrained weights.
+            author = Author.from_facts(entries[0].manifest.facts)
             raise CheckpointError(
-                f"{named} holds checkpoints of {_writer(entries[0])}, which would replace the "
+                f"{named} holds checkpoints of {author}, which would replace the "
                 f"settings of task {task.folder.name} of this sweep. To train from the start, move "
                 "them away, or use a directory in os.environ['HPC_DL_RUN_DIR']. If the tasks only "
                 f"load their initial weights from there, list it in {SHARED_PATHS}"
             )
     log.warning("%s belongs to another task, so this one uses %s", named, named / task.name)
     return task.name
+
+
+def _has_task_folders(root: Path) -> bool:
+    return any(name.startswith("task-") for name in on_disk("read", root, lambda: os.listdir(root)))
 
 
 def _has_settings(entry: Entry, task: SweepTask) -> bool:
@@ -91,9 +124,3 @@ def _command(entry: Entry) -> set[str]:
 def _words(arguments: Iterable[str]) -> set[str]:
     """Split at all spaces, since the settings of a task have lost their quotes."""
     return set(" ".join(arguments).split())
-
-
-def _writer(entry: Entry) -> str:
-    facts = entry.manifest.facts
-    run = f"the run {facts['run']}" if facts.get("run") else "an earlier job"
-    return f"{run} (`{facts['command']}`)" if facts.get("command") else run

@@ -1,10 +1,12 @@
 """``hpc-dl cancel``: cancel the Slurm jobs of a run."""
 
+from pathlib import Path
+
 import click
 
 from hpc_dl.cli.run_status import jobs_of
 from hpc_dl.errors import OptionError
-from hpc_dl.launch.slurm import jobs
+from hpc_dl.launch.slurm import jobs, record, relocation
 
 
 @click.command("cancel")
@@ -21,6 +23,12 @@ def command(run: str) -> None:
       hpc-dl cancel 4711
     """
     known = jobs_of(run)
+    folder = Path(run)
+    if folder.is_dir() and (original := relocation.original(folder, record.read(folder))):
+        raise OptionError(
+            f"{run} is a copy of {original}, and has no job of its own yet; to end the job of "
+            "the original, cancel that"
+        )
     found = [one for one in known if any(not job.ended for job in jobs.find(one))]
     if not found:
         raise OptionError(f"{run}: nothing to cancel; job {jobs.ids(known)} has ended")

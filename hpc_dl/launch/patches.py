@@ -17,6 +17,7 @@ from typing import Any, NoReturn
 
 from hpc_dl.core import stop_requests
 from hpc_dl.core.import_hooks import when_imported
+from hpc_dl.core.launcher_env import real_path
 from hpc_dl.errors import Interrupted, LaunchError
 from hpc_dl.health import independent_ranks
 
@@ -109,19 +110,58 @@ def save_lightning_on_request() -> None:
     for package in ("lightning.pytorch", "pytorch_lightning"):
         when_imported(f"{package}.trainer.connectors.signal_connector", _handle_signal)
         when_imported(f"{package}.trainer.connectors.checkpoint_connector", _note_ckpt_path)
+        when_imported(f"{package}.trainer.connectors.checkpoint_connector", _keep_runs_apart)
 
 
 def _note_ckpt_path(module: ModuleType) -> None:
-    """Record ``ckpt_path="last"``, which the trainer forgets if there is no checkpoint yet."""
+    """Record the kind of ``ckpt_path``, which the trainer forgets once it has found a file."""
     kind: Any = module._CheckpointConnector
     select = kind._select_ckpt_path
 
     @functools.wraps(select)
     def select_ckpt_path(connector: Any, state: Any, ckpt_path: Any, *rest: Any, **kw: Any) -> Any:
         connector.hpc_dl_loads_last = ckpt_path == "last"
+        connector.hpc_dl_is_named = ckpt_path not in (None, "last", "hpc")
         return select(connector, state, ckpt_path, *rest, **kw)
 
     kind._select_ckpt_path = select_ckpt_path
+
+
+def _keep_runs_apart(module: ModuleType) -> None:
+    """Mark each checkpoint with its run, and keep Lightning from finding those of other runs."""
+    from hpc_dl.launch import lightning_checkpoints as checkpoints
+
+    kind: Any = module._CheckpointConnector
+    dump, resume, find = kind.dump_checkpoint, kind.resume_start, kind._hpc_resume_path.fget
+
+    @functools.wraps(dump)
+    def dump_checkpoint(connector: Any, *args: Any, **kwargs: Any) -> Any:
+        mark = {checkpoints.KEY: checkpoints.this_run()._asdict()}
+        return dump(connector, *args, **kwargs) | mark
+
+    @functools.wraps(resume)
+    def resume_start(connector: Any, *args: Any, **kwargs: Any) -> None:
+        resume(connector, *args, **kwargs)
+        if connector._ckpt_path:
+            is_named = connector._user_managed or getattr(connector, "hpc_dl_is_named", True)
+            path, loaded = str(connector._ckpt_path), connector._loaded_checkpoint
+            checkpoints.check(path, loaded, is_named, connector.trainer.is_global_zero)
+
+    def hpc_resume_path(connector: Any) -> Any:
+        if (folder := _local_root(connector.trainer)) is None:
+            return find(connector)
+        path = checkpoints.newest(folder)
+        return path and str(path)
+
+    kind.dump_checkpoint, kind.resume_start = dump_checkpoint, resume_start
+    kind._hpc_resume_path = property(hpc_resume_path)
+
+
+def _local_root(trainer: Any) -> Path | None:
+    """Return the directory of a trainer's requeue checkpoints, unless it is a URL."""
+    root = str(trainer.default_root_dir)
+    # Other jobs must see a reserved name at once, which they would not in this job's mirror.
+    return None if "://" in root else Path(real_path(root))
 
 
 def _handle_signal(module: ModuleType) -> None:
@@ -131,6 +171,7 @@ def _handle_signal(module: ModuleType) -> None:
     # Our CheckpointCallback replaces this method on its trainer, and so turns the handler off.
     @functools.wraps(register)
     def register_signal_handlers(connector: Any) -> None:
+        on_sigterm = signal.getsignal(signal.SIGTERM)
         register(connector)  # The teardown restores the handlers that this finds.
         trainer, deferred = connector.trainer, signal.getsignal(signal.SIGUSR1)
         cluster = trainer._accelerator_connector.cluster_environment
@@ -144,48 +185,56 @@ def _handle_signal(module: ModuleType) -> None:
         ):
             handler = _RequeueSave(trainer)
             signal.signal(signal.SIGUSR1, handler)
-            if deferred.received:
-                handler.save_after_step()
+            # After scancel, Lightning's own handler would exit without saving.
+            if on_sigterm is signal.SIG_DFL or isinstance(on_sigterm, stop_requests.DeferredSignal):
+                signal.signal(signal.SIGTERM, handler)
+            handler.is_requested |= deferred.received or getattr(on_sigterm, "received", False)
 
     @functools.wraps(teardown)
     def teardown_handlers(connector: Any) -> None:
         handler = signal.getsignal(signal.SIGUSR1)
         teardown(connector)
-        if isinstance(handler, _RequeueSave) and not connector.trainer.interrupted:
+        if isinstance(handler, _RequeueSave):
             handler.end_fit()
 
     kind.register_signal_handlers, kind.teardown = register_signal_handlers, teardown_handlers
 
 
 class _RequeueSave:
-    """The SIGUSR1 handler of one call of ``fit``."""
+    """The stop signals' handler for one call of ``fit``.
+
+    A handler may interrupt any code, such as a loop over the attributes of Lightning's objects. So
+    the trainer is wrapped in advance, and a signal only sets a flag, except during validation.
+    """
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
-        self._is_requested = self._is_counted = False
+        self.is_requested = self._is_counted = self._is_saving = False
+        loop = trainer.fit_loop.epoch_loop
+        advance_end, save = loop.on_advance_end, trainer.save_checkpoint
+
+        # Save at the end of a step. Within one, another rank may be blocked in its all-reduce.
+        def on_advance_end(*arguments: Any, **options: Any) -> None:
+            advance_end(*arguments, **options)
+            may_save = self.is_requested and not loop._should_accumulate()
+            if may_save and self._is_due(loop._batches_that_stepped):
+                self._save_and_exit()
+
+        def save_checkpoint(*arguments: Any, **options: Any) -> None:
+            self._is_saving = True
+            try:
+                save(*arguments, **options)
+            finally:
+                self._is_saving = False
+
+        loop.on_advance_end, trainer.save_checkpoint = on_advance_end, save_checkpoint
 
     def __call__(self, number: int, _frame: FrameType | None) -> None:
         stop_requests.intercepted.add(number)  # If `fit` ends first, the script has not stopped.
-        if self._trainer.validating and not self._is_requested:
-            # Validation may outlast the warning, and changes no state.
-            self._is_requested = True
+        is_first, self.is_requested = not self.is_requested, True
+        # Validation may outlast the warning, and changes no state. `ModelCheckpoint` saves in it.
+        if is_first and self._trainer.validating and not self._is_saving:
             self._save_and_exit()
-        self.save_after_step()
-
-    def save_after_step(self) -> None:
-        """Save at the end of a step. Within one, another rank may be blocked in its all-reduce."""
-        if self._is_requested:
-            return
-        self._is_requested = True
-        loop = self._trainer.fit_loop.epoch_loop
-        advance_end = loop.on_advance_end
-
-        def on_advance_end(*arguments: Any, **options: Any) -> None:
-            advance_end(*arguments, **options)
-            if not loop._should_accumulate() and self._is_due(loop._batches_that_stepped):
-                self._save_and_exit()
-
-        loop.on_advance_end = on_advance_end
 
     def _is_due(self, step: int) -> bool:
         """Agree on a step through torch's store, so that no step needs a further collective."""
@@ -204,11 +253,17 @@ class _RequeueSave:
         )
 
     def _save_and_exit(self) -> NoReturn:
+        from hpc_dl.launch.lightning_checkpoints import reserve
+
         trainer = self._trainer
         for logger in trainer.loggers:
             logger.finalize("finished")
         # Rank 0 names the file, because the others might already see the one that it writes.
-        path = trainer._checkpoint_connector.hpc_save_path(trainer.default_root_dir)
+        folder, path = _local_root(trainer), ""
+        if trainer.is_global_zero and folder is not None:
+            path = str(reserve(folder))
+        elif trainer.is_global_zero:
+            path = trainer._checkpoint_connector.hpc_save_path(trainer.default_root_dir)
         path = trainer.strategy.broadcast(path)
         trainer.save_checkpoint(path)
         message = f"Lightning has saved {path} at step {trainer.global_step}"
@@ -218,17 +273,22 @@ class _RequeueSave:
         raise Interrupted(message)
 
     def end_fit(self) -> None:
-        """Retire the requeue checkpoints of a ``fit`` that is complete.
+        """Unwrap the trainer, and retire the requeue checkpoints of a ``fit`` that is complete.
 
         Lightning would load them in every later ``test``, ``predict`` or ``fit`` in this directory.
         """
+        from hpc_dl.launch.lightning_checkpoints import retire
+
         trainer = self._trainer
         vars(trainer.fit_loop.epoch_loop).pop("on_advance_end", None)
-        if self._is_requested:  # A later `fit` must still stop.
-            signal.raise_signal(signal.SIGUSR1)
-        if "HPC_DL_STARTED_BEFORE" not in os.environ and "hpc_ckpt_" not in str(trainer.ckpt_path):
+        vars(trainer).pop("save_checkpoint", None)
+        if trainer.interrupted:
             return
-        if trainer.is_global_zero:
-            for path in Path(trainer.default_root_dir).glob("hpc_ckpt_*.ckpt"):
-                path.replace(path.with_name(path.name.replace("hpc_ckpt_", "used_requeue_", 1)))
+        if self.is_requested:  # A later `fit` must still stop.
+            signal.raise_signal(signal.SIGUSR1)
+        has_loaded = "hpc_ckpt_" in str(trainer.ckpt_path)
+        if "HPC_DL_STARTED_BEFORE" not in os.environ and not has_loaded:
+            return
+        if trainer.is_global_zero and (folder := _local_root(trainer)) is not None:
+            retire(folder, with_unmarked=has_loaded)
         trainer.strategy.barrier()

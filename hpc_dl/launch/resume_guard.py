@@ -9,6 +9,7 @@ directory. The launcher and the Slurm supervisor read the verdicts from the same
 
 import json
 import os
+import re
 import shlex
 import sys
 import time
@@ -27,6 +28,8 @@ ALLOW_OVERWRITE = "HPC_DL_ALLOW_OVERWRITE"
 FILE = "saves.jsonl"
 #: Directories whose new files are not training state, unless the job also works or saves there.
 _TRANSIENT = ("/dev/", "/etc/", "/proc/", "/run/", "/sys/", "/tmp/", "/var/")
+#: The file that completes the checkpoint of a Checkpointer.
+_MANIFEST = re.compile(r".*/step-\d[^/]*/manifest\.json")
 
 
 def install(environ: Mapping[str, str], is_submitted: bool) -> None:
@@ -81,6 +84,7 @@ class ResumeGuard:
             if os.path.realpath(event.path) in self._unread:
                 self._refuse(event)
         is_checkpoint = event.is_checkpoint or event.source in self._recorded
+        is_checkpoint = is_checkpoint or _MANIFEST.fullmatch(event.path) is not None
         if event.action != "remove" and is_checkpoint and _has_trained():
             self._note_save(event.path)
 
@@ -110,7 +114,8 @@ class ResumeGuard:
     def _note_save(self, path: str) -> None:
         if path not in self._recorded:
             self._recorded.add(path)
-            self._record("saved", os.path.realpath(path), resumed=not self._unread)
+            run = os.path.realpath(self._run)
+            self._record("saved", os.path.realpath(path), resumed=not self._unread, run=run)
         if self._unread and not self._has_warned:
             self._has_warned = True
             text = f"the script has started from scratch after a restart. {self._remedy()}"
@@ -129,6 +134,12 @@ class ResumeGuard:
 
     def _remedy(self) -> str:
         newest = max(self._unread, key=self._unread.__getitem__)
+        if _MANIFEST.fullmatch(newest):
+            return (
+                f"It has not loaded {os.path.dirname(newest)}: give the Checkpointer the same "
+                "directory in every start, and call restore(). To start over instead, set "
+                f"{ALLOW_OVERWRITE}=1"
+            )
         how = "run it again with the option that loads it"
         if self._is_submitted:
             option = f"--resume {shlex.quote(newest)}"
@@ -163,6 +174,10 @@ def _read_checkpoints(record: Path) -> tuple[dict[str, float], float]:
         with suppress(OSError, ValueError, KeyError, TypeError):
             if entry["event"] == "saved":
                 times.append(float(entry["time"]))
-                found[entry["text"]] = os.stat(entry["text"]).st_mtime
+                path = Path(entry["text"])
+                # The run directory may have been renamed or copied since.
+                if "run" in entry and path.is_relative_to(entry["run"]):
+                    path = record.parent.resolve() / path.relative_to(entry["run"])
+                found[str(path)] = path.stat().st_mtime
     # The clock of a file server may be behind that of the node.
     return found, min([*times, *found.values()], default=0.0)

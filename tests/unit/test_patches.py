@@ -181,6 +181,11 @@ LIGHTNING = {
         "_AcceleratorConnector.__init__(devices, *strategy, *)",
     ),
     "trainer.connectors.checkpoint_connector": (
+        "_CheckpointConnector._hpc_resume_path: hpc_ckpt_",
+        "_CheckpointConnector._parse_ckpt_path: ckpt_path = self._hpc_resume_path",
+        "_CheckpointConnector._select_ckpt_path: self._user_managed",
+        "_CheckpointConnector.dump_checkpoint(*)",
+        "_CheckpointConnector.resume_start: self._loaded_checkpoint = ",
         "_CheckpointConnector._restore_modules_and_callbacks(*)",
         "_CheckpointConnector._select_ckpt_path(state_fn, ckpt_path, *)",
         "_CheckpointConnector.hpc_save_path: hpc_ckpt_",
@@ -381,12 +386,11 @@ def test_the_observed_checkpoint_functions_are_unchanged(module: str) -> None:
 
 EXEMPT = {
     "hpc_dl/health/instrumentation.py",
-    # It is copied into a job's snapshot as sitecustomize.py, and runs without the package.
-    "hpc_dl/launch/snapshot_reader.py",
     "hpc_dl/former_names.py",  # It changes only this package's modules.
 }
 #: Variables that their libraries document as assignable, or that the interpreter would set.
 SETTINGS = {
+    "sys.dont_write_bytecode",
     *("sys.argv", "sys.excepthook", "sys.orig_argv", "threading.excepthook"),
     *("sys.last_exc", "sys.last_traceback", "sys.last_type", "sys.last_value"),
     *("torch.backends.cudnn.benchmark", "torch.backends.cudnn.deterministic"),

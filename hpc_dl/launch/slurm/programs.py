@@ -3,6 +3,7 @@
 import os
 import re
 import shlex
+import shutil
 import subprocess
 from collections.abc import Mapping, Sequence
 
@@ -123,7 +124,9 @@ def call(
     hint = f" (raise {TIMEOUT_VARIABLE} to wait longer)" if timeout is None else ""
     timeout = default_timeout() if timeout is None else timeout
     try:
-        done = run_program([program, *arguments], timeout, environment)
+        # The PATH of a resumed job may predate an upgrade of Slurm.
+        path = program if environment is None else shutil.which(program) or program
+        done = run_program([path, *arguments], timeout, environment)
     except FileNotFoundError:
         raise MissingComponentError(
             f"{program} was not found; run this on a login node of a Slurm cluster. Without "

@@ -38,6 +38,8 @@ class Record:
         folder: The job's working directory.
         python: The directory of the Python interpreter that submitted it.
         checksum: The CRC-32 of the job script, to tell whether it was edited.
+        run: The run directory that the job script works in.
+        run_id: The ID that marks the run's checkpoints; see `hpc_dl.core.run_identity`.
     """
 
     jobs: tuple[str, ...]
@@ -50,6 +52,8 @@ class Record:
     folder: str = ""
     python: str = ""
     checksum: int | None = None
+    run: str = ""
+    run_id: str = ""
 
     def write(self, run: Path) -> None:
         """Replace the ``submit.json`` of a run directory atomically."""

@@ -1,7 +1,9 @@
 """Create a job's run directory and submit its script with sbatch."""
 
+import itertools
 import os
 import re
+import secrets
 import shlex
 import shutil
 import sys
@@ -14,9 +16,9 @@ from pathlib import Path
 from typing import Any
 
 from hpc_dl.errors import DataError, HpcDlError, LaunchError, NoAnswerError, OptionError
-from hpc_dl.launch import snapshot_reader
+from hpc_dl.launch import mirror, snapshot_reader
 from hpc_dl.launch.mpirun import start_environment
-from hpc_dl.launch.slurm import jobs, record, snapshot, supervisor
+from hpc_dl.launch.slurm import arrays, jobs, record, relocation, snapshot, supervisor, variables
 from hpc_dl.launch.slurm.command import check_command
 from hpc_dl.launch.slurm.programs import call
 from hpc_dl.launch.slurm.record import Record
@@ -33,6 +35,8 @@ from hpc_dl.launch.slurm.stage_options import check_staging
 SUPERVISOR = Path("slurm", "supervisor.py")
 #: The script of the job that adds nodes to an elastic job, and the file with its ID.
 GROW_SCRIPT, GROW_JOBS = Path("slurm", "grow.sbatch"), Path("slurm", "grow")
+#: The job script for the unfinished tasks of an array.
+REMAINING_SCRIPT = Path("slurm", "remaining.sbatch")
 #: Characters that are not allowed in a job name.
 _ODD = re.compile(r"[^A-Za-z0-9_.-]+")
 #: sbatch's output: the job ID, followed by the cluster name on multi-cluster sites.
@@ -73,7 +77,7 @@ class Submission:
     record: Record
     grow_script: str = ""
     warnings: Sequence[str] = ()
-    files: Sequence[Path] = ()
+    files: snapshot.Selection | None = None
 
 
 def prepare(
@@ -111,12 +115,14 @@ def prepare(
     if template == "train" and any(parse_option(x).name == "array" for x in settings.sbatch_args):
         # The tasks must not share a run directory.
         return prepare(command, site, given, "array", run, tasks, submitted, python, resumed)
-    files: Sequence[Path] = ()
+    files = None
     has_snapshot = resumed and settings.snapshot and (run / snapshot.FOLDER).exists()
     if not has_snapshot:
         wanted = submitted and settings.snapshot and "snapshot_folder" in used_settings(template)
-        files, more = _check_code(command, settings, wanted, resumed)
-        warnings += more
+        values = [word for task in tasks for word in record.task_arguments(task)]
+        chosen = _check_code([*command, *dict.fromkeys(values)], settings, wanted, resumed)
+        files = chosen if chosen.files else None
+        warnings += chosen.warnings
     log = log_name(run, record.LOG if template != "array" else "%a.log")
     if not submitted:
         folder, name = str(Path.cwd()), "%x-%j.log"
@@ -156,7 +162,7 @@ def prepare(
         )
     check_staging(settings, given, run, submitted)
     new = Record((), tuple(command), site.name, template, asdict(settings), tuple(tasks))
-    new = replace(new, folder=str(work.folder), python=str(work.python))
+    new = replace(new, folder=str(work.folder), python=str(work.python), run=str(run))
     grow = render(str(home() / "_grow.j2"), settings, work) if settings.grow_nodes else ""
     return Submission(text, work, new, grow, warnings, files)
 
@@ -202,8 +208,10 @@ def _check_code(
     doubt = check_command(command, settings)
     # A shell script, or a job that runs before this one, may write configuration files unseen.
     is_written = settings.shell_per or (settings.dependency and not resumed)
-    files, warnings = snapshot.select(command, not is_written) if wants_snapshot else ((), ())
-    return snapshot.Selection(files, [*filter(None, [doubt]), *warnings])
+    chosen = snapshot.Selection()
+    if wants_snapshot:
+        chosen = snapshot.select(command, not is_written, bool(settings.shell_per))
+    return replace(chosen, warnings=[*filter(None, [doubt]), *chosen.warnings])
 
 
 def label(command: Sequence[str]) -> str:
@@ -242,13 +250,21 @@ def submit(submission: Submission) -> Record:
             f"the run in {run} has finished; pass a different --run-dir for a new run, or "
             f"continue it with `hpc-dl resume {shlex.quote(str(run))} -- MORE ARGUMENTS`"
         )
-    _refuse_used_directory(run)
+    # `hpc-dl launch` identifies a run by its path.
+    was_launched = (run / supervisor.ENDING).exists()
+    identity = os.path.realpath(run) if was_launched else secrets.token_hex(8)
+    earlier = record.read(run) if (run / record.SUBMIT).exists() else None
+    environ = submit_environment("", os.environ)
     with RunChanges(run) as changes:
+        if earlier is not None:
+            identity = _take_over(run, earlier, changes).run_id
         # With a history, the ranks would continue the earlier run.
         changes.remove("slurm/history", supervisor.ENDING, GROW_SCRIPT, record.ENVIRONMENT)
         environment = record.describe_environment(submission.work.folder)
         (run / record.ENVIRONMENT).write_text(environment, "utf-8", "replace")
-        return _queue(_write_scripts(submission, changes), run, changes)
+        variables.write(changes.replace(variables.FILE), variables.select(environ))
+        saved = replace(_write_scripts(submission, changes), run_id=identity)
+        return _queue(saved, run, changes, environ)
 
 
 def resume(
@@ -258,7 +274,9 @@ def resume(
     update_code: bool = False,
     warn: Callable[[str], object] = lambda text: None,
 ) -> Record:
-    """Resubmit a run, excluding the nodes that have failed during it.
+    """Resubmit what remains of a run with its variables, excluding the nodes that have failed.
+
+    A run whose directory was renamed or copied continues in ``run``.
 
     Args:
         run: The run directory.
@@ -276,26 +294,36 @@ def resume(
     has_new_code = update_code and saved.template != "array" and snapshot.describe_changes(run)
     continues = bool(arguments or has_new_code)
     if record.outcome(run) == supervisor.FINISHED and not continues:
-        raise OptionError(
-            f"the run in {run} has finished; to train it further, append arguments for its "
-            f"script, as in `hpc-dl resume {shlex.quote(str(run))} -- --epochs 100`"
-        )
-    _refuse_used_directory(run)
+        raise _finished_error(run)
+    stored, former = variables.read(run), relocation.former_place(run, saved)
     with RunChanges(run) as changes:
+        saved = _take_over(run, saved, changes)
+        if former is not None:
+            move = relocation.Move(former, run, _directories(run, saved)[0], warn)
+            saved, stored = move.record(saved), move.values(stored)
+            if stored is not None:
+                variables.write(changes.replace(variables.FILE), stored)
         if update_code and (run / snapshot.FOLDER).exists():
             with _in_folder(saved.folder):
-                files, warnings = _check_code(saved.command, merge(saved.settings), True, True)
-            snapshot.write(files, changes.replace(snapshot.FOLDER))
-            for warning in warnings:
+                values = [word for task in saved.tasks for word in record.task_arguments(task)]
+                command = [*saved.command, *arguments, *dict.fromkeys(values)]
+                chosen = _check_code(command, merge(saved.settings), True, True)
+            snapshot.write(chosen, changes.replace(snapshot.FOLDER))
+            # That of an earlier release would provide no mirror.
+            shutil.copyfile(supervisor.__file__, changes.replace(SUPERVISOR))
+            for warning in chosen.warnings:
                 warn(warning)
-        if arguments or given:
-            revised = _revise(run, saved, arguments, given or {})
+        if arguments or given or former:
+            revised = _revise(run, saved, arguments, given or {}, former)
             for warning in revised.warnings:
                 warn(warning)
-            shutil.copy2(
-                run / record.SCRIPT, changes.replace(f"slurm/job-{len(saved.jobs)}.sbatch")
-            )
-            saved = replace(_write_scripts(revised, changes), jobs=saved.jobs)
+            backups = (f"slurm/job-{n}.sbatch" for n in itertools.count(len(saved.jobs)))
+            backup = next(name for name in backups if not (run / name).exists())
+            shutil.copy2(run / record.SCRIPT, changes.replace(backup))
+            saved = replace(_write_scripts(revised, changes), jobs=saved.jobs, run_id=saved.run_id)
+        script = Path(record.SCRIPT)
+        if saved.template == "array" and not continues:
+            script = _remaining_script(run, changes)
         tasks = [path.parents[1] for path in run.glob("[0-9]*/slurm/history")]
         for folder in tasks if saved.template == "array" else [run]:
             # The supervisor has nothing to do for a run or task that has finished.
@@ -306,26 +334,67 @@ def resume(
         cluster = jobs.split_cluster(saved.jobs[-1])[1] if saved.jobs else ()
         failed = supervisor.slurm_names(record.excluded_nodes(run), *cluster)
         nodes = [*filter(None, [saved.settings["exclude"]]), *failed.values()]
-        return _queue(saved, run, changes, *([f"--exclude={','.join(nodes)}"] if nodes else []))
+        options = [f"--exclude={','.join(nodes)}"] if nodes else []
+        own = saved.settings.get("environment", ())
+        environ = variables.restore(stored, submit_environment("", os.environ), own, warn)
+        return _queue(saved, run, changes, environ, *options, script=script)
+
+
+def _finished_error(run: Path) -> OptionError:
+    return OptionError(
+        f"the run in {run} has finished; to train it further, append arguments for its "
+        f"script, as in `hpc-dl resume {shlex.quote(str(run))} -- --epochs 100`"
+    )
+
+
+def _remaining_script(run: Path, changes: RunChanges) -> Path:
+    """Return the name of a job script that queues only the unfinished tasks of an array."""
+    text = _read_script(run)
+    tasks = arrays.tasks(text)
+    unfinished = arrays.unfinished(run, tasks)
+    if unfinished == tasks:
+        return Path(record.SCRIPT)
+    if not unfinished:
+        raise _finished_error(run)
+    record.write_private(changes.replace(REMAINING_SCRIPT), arrays.restrict(text, unfinished))
+    return REMAINING_SCRIPT
+
+
+def _read_script(run: Path) -> str:
+    try:
+        return os.fsdecode((run / record.SCRIPT).read_bytes())
+    except OSError as error:
+        raise OptionError(f"cannot read {run / record.SCRIPT}: {error.strerror}") from error
+
+
+def _directories(run: Path, saved: Record) -> tuple[str, str]:
+    """Return a run's working directory and that of its Python."""
+    # Earlier releases recorded them only in the script.
+    text = _read_script(run)
+    folder = saved.folder or relocation.word_after("#SBATCH --chdir=", text) or os.getcwd()
+    python = saved.python or relocation.word_after("export PATH=", text).removesuffix(":$PATH")
+    return folder, python
 
 
 def _revise(
-    run: Path, saved: Record, arguments: Sequence[str], given: Mapping[str, Any]
+    run: Path,
+    saved: Record,
+    arguments: Sequence[str],
+    given: Mapping[str, Any],
+    former: Path | None,
 ) -> Submission:
-    """Render the job script of a run again, with more arguments and other settings."""
-    try:
-        content = (run / record.SCRIPT).read_bytes()
-    except OSError as error:
-        raise OptionError(f"cannot read {run / record.SCRIPT}: {error.strerror}") from error
-    if saved.checksum not in (None, zlib.crc32(content)):
+    """Render the job script of a run again, with more arguments, other settings or a new place."""
+    if saved.checksum not in (None, zlib.crc32(os.fsencode(_read_script(run)))):
+        if former is not None:
+            raise OptionError(
+                f"{run / record.SCRIPT} was edited, and still works in {former}; replace that path "
+                f"with {os.path.abspath(run)} throughout the file, and run `hpc-dl resume` again"
+            )
         raise OptionError(
             f"{run / record.SCRIPT} was edited, and new options or arguments would replace it; "
             "make this change in that file too, and run `hpc-dl resume` without them"
         )
-    # Earlier releases recorded the directories only in the script.
-    text = os.fsdecode(content)
-    folder = saved.folder or _word_after("#SBATCH --chdir=", text) or os.getcwd()
-    python = saved.python or _word_after("export PATH=", text).removesuffix(":$PATH")
+    folder, python = _directories(run, saved)
     run = Path(os.path.abspath(run))
     site = Site(saved.site, "", {"snapshot": False, **saved.settings})
     with _in_folder(folder):
@@ -338,12 +407,6 @@ def _in_folder(folder: str) -> "chdir[str]":
     if not os.path.isdir(folder):
         raise OptionError(f"the working directory of the run, {folder}, no longer exists")
     return chdir(folder)
-
-
-def _word_after(start: str, script: str) -> str:
-    """Return the unquoted word that follows ``start`` in the last line that begins so, or ""."""
-    found = re.findall(f"^{re.escape(start)}(.+)", script, re.MULTILINE)
-    return shlex.split(found[-1])[0] if found else ""
 
 
 def _write_scripts(submission: Submission, changes: RunChanges) -> Record:
@@ -360,12 +423,19 @@ def _write_scripts(submission: Submission, changes: RunChanges) -> Record:
     return replace(submission.record, checksum=zlib.crc32(script.read_bytes()))
 
 
-def _queue(saved: Record, run: Path, changes: RunChanges, *options: str) -> Record:
+def _queue(
+    saved: Record,
+    run: Path,
+    changes: RunChanges,
+    environ: Mapping[str, str],
+    *options: str,
+    script: str | Path = record.SCRIPT,
+) -> Record:
     """Submit a job, or all jobs of a chain to one cluster, and record each one immediately."""
     links = saved.settings["links"] if saved.template == "chain" else 1
     for link in range(links):
         try:
-            job = sbatch(run / record.SCRIPT, *options)
+            job = sbatch(run / script, *options, environ=environ)
         except HpcDlError as error:
             if isinstance(error, NoAnswerError):  # The job may be queued, and need its files.
                 changes.commit()
@@ -385,7 +455,8 @@ def _queue(saved: Record, run: Path, changes: RunChanges, *options: str) -> Reco
     if (run / GROW_SCRIPT).exists():
         number, where = jobs.split_cluster(saved.jobs[-1])
         try:
-            adding = sbatch(run / GROW_SCRIPT, f"--dependency=after:{number}", *where)
+            after = f"--dependency=after:{number}"
+            adding = sbatch(run / GROW_SCRIPT, after, *where, environ=environ)
         except HpcDlError as error:
             raise LaunchError(
                 f"job {number} is queued, but the job that adds nodes to it is not: {error}"
@@ -394,31 +465,42 @@ def _queue(saved: Record, run: Path, changes: RunChanges, *options: str) -> Reco
     return saved
 
 
-def _refuse_used_directory(run: Path) -> None:
-    """Raise an `OptionError` if a job uses a run directory."""
-    if not (run / record.SUBMIT).exists():
-        return
-    for one in record.read(run).jobs:
-        for job in jobs.find(one):
-            if not job.ended:
-                raise OptionError(
-                    f"job {job.number} ({job.state.lower()}) uses {run}; wait for it, run `hpc-dl "
-                    f"cancel {shlex.quote(str(run))}`, or pass a different --run-dir"
-                )
+def _take_over(run: Path, saved: Record, changes: RunChanges) -> Record:
+    """Prepare a run directory for a new job, and return its record with an ID.
+
+    Raises:
+        OptionError: A job uses the directory.
+    """
+    is_copy = relocation.original(run, saved) is not None
+    ended = []
+    for one in saved.jobs:
+        job = next((job for job in jobs.find(one) if not job.ended), None)
+        if job is None:
+            ended.append(one)
+        elif not is_copy:
+            raise OptionError(
+                f"job {job.number} ({job.state.lower()}) uses {run}; wait for it, run `hpc-dl "
+                f"cancel {shlex.quote(str(run))}`, or pass a different --run-dir"
+            )
+    if is_copy:
+        tasks = [path.parent.name for path in run.glob("[0-9]*/slurm")]
+        changes.remove(*(Path(x, name) for x in ("", *tasks) for name in relocation.LIVE_STATE))
+    return replace(saved, jobs=tuple(ended), run_id=relocation.run_id(run, saved))
 
 
-def sbatch(script: Path, *options: str) -> str:
+def sbatch(script: Path, *options: str, environ: Mapping[str, str] = os.environ) -> str:
     """Submit a script, and return the job as sbatch prints it, such as ``12`` or ``12;alpha``.
 
     Args:
         script: The job script.
         options: sbatch options, which override those in the script.
+        environ: The variables of the job.
 
     Raises:
         OptionError: Slurm rejects the job.
         LaunchError: sbatch failed for another reason, or timed out and may have queued the job.
     """
-    environment = submit_environment(script.read_text("utf-8", "replace"), os.environ)
+    environment = submit_environment(script.read_text("utf-8", "replace"), environ)
     words = ("--parsable", *options, os.fspath(script))
     try:
         output = call("sbatch", *words, environment=environment)
@@ -451,9 +533,10 @@ def submit_environment(script: str, environ: Mapping[str, str]) -> dict[str, str
         without.add("SLURM_CLUSTERS")
     inside = "SLURM_JOB_ID" in environ
     if folder := environ.get(snapshot_reader.VARIABLE):  # The new job has its own snapshot.
-        paths = [path for path in environ.get("PYTHONPATH", "").split(os.pathsep) if path != folder]
+        own = (folder, os.path.join(environ.get(snapshot_reader.MIRROR, folder), mirror.HOME))
+        paths = [x for x in environ.get("PYTHONPATH", "").split(os.pathsep) if x not in own]
         environ = {**environ, "PYTHONPATH": os.pathsep.join(paths)}
-        without.add(snapshot_reader.VARIABLE)
+        without |= {snapshot_reader.VARIABLE, snapshot_reader.MIRROR}
     return {
         name: value
         for name, value in start_environment(None, environ).items()

@@ -159,6 +159,7 @@ class TrainerPart:
         """Return Lightning's checkpoint, and the training state that it leaves out."""
         trainer = self._trainer
         dumped = self._connector.dump_checkpoint(weights_only=False)
+        dumped.pop("hpc_dl_run", None)  # A submitted job adds it, but the manifest names the run.
         dumped["optimizer_states"] = []
         dumped["loops"]["fit_loop"]["state_dict"].pop("combined_loader", None)  # It is per rank.
         names = {id(p): name for name, p in self._parameters().items()}

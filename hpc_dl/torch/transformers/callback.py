@@ -31,11 +31,12 @@ from hpc_dl.checkpoint.rollback import (
 from hpc_dl.checkpoint.save_scheduler import Interval, SaveScheduler
 from hpc_dl.checkpoint.stop import Reason, StopWatcher, exit_after_save
 from hpc_dl.checkpoint.unsaved_state import UnsavedState
-from hpc_dl.core.launcher_env import find_deadline
+from hpc_dl.core.launcher_env import find_deadline, real_path
 from hpc_dl.core.step_clock import clock
 from hpc_dl.core.sweep_task import current_task
 from hpc_dl.errors import CheckpointError, Interrupted, OptionError, TrainingDivergedError
 from hpc_dl.observe.divergence import Divergence
+from hpc_dl.torch.transformers.checkpoints import check_owner, mark_owner
 from hpc_dl.torch.transformers.patches import constructed_trainer, move_to_end, running_trainer
 from hpc_dl.torch.transformers.resume import Resumption
 from hpc_dl.torch.transformers.steps import TrainerSteps
@@ -160,10 +161,11 @@ class CheckpointCallback(TrainerCallback):
     def _open(self, folder: Path) -> None:
         """Start watching for divergence and for stop signals."""
         if (task := current_task()) is not None:  # Fail now, rather than at the first save.
-            path = folder.resolve()
+            path = Path(real_path(folder))
             RanksOverCollectives(current().comm).run_on_all_ranks(
                 f"opening {folder}", str, lambda _: task.check(path, "save in", claim=True)
             )
+        check_owner(folder)
         self._monitor = DivergenceMonitor(
             lambda: self._trainer.model.named_parameters(),
             current().group,
@@ -348,6 +350,8 @@ class CheckpointCallback(TrainerCallback):
         """Add the position in the data to the checkpoint that the Trainer has just written."""
         checkpoint = Path(self._trainer._get_output_dir(self._trainer._trial), f"checkpoint-{step}")
         self._run.save(checkpoint)
+        if hvd.rank() == 0:
+            mark_owner(checkpoint)
         self._remember(step, checkpoint)
         clock.saved(step)
         if self._policy.acts and hvd.rank() == 0:

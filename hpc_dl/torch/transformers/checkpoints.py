@@ -1,4 +1,4 @@
-"""Find the newest complete checkpoint of a Trainer."""
+"""Find the newest complete checkpoint of a Trainer, and tell whose it is."""
 
 import json
 import logging
@@ -7,8 +7,21 @@ import zipfile
 from pathlib import Path
 
 import hpc_dl.torch as hvd
+from hpc_dl.checkpoint.format.files import write_durably
+from hpc_dl.core.run_identity import (
+    Author,
+    current_author,
+    describe_refusal,
+    may_continue,
+    may_load,
+    read_object,
+)
+from hpc_dl.errors import CheckpointError
 
 log = logging.getLogger("hpc_dl")
+
+#: The file in a checkpoint that names the run that has saved it.
+_AUTHOR = "hpc_dl_run.json"
 
 
 def last_checkpoint(output_dir: str | os.PathLike[str]) -> str | None:
@@ -16,16 +29,16 @@ def last_checkpoint(output_dir: str | os.PathLike[str]) -> str | None:
 
     A run that is killed during a save leaves an incomplete checkpoint, which
     ``resume_from_checkpoint=True`` would load. Collective: every rank must call it.
+
+    Raises:
+        CheckpointError: A run with other arguments has saved it, and ``HPC_DL_CONTINUE_FROM`` does
+            not name that run.
     """
     hvd.init()
+    check_owner(Path(output_dir), only_loads=True)
     found = None
     if hvd.rank() == 0:
-        numbered = {
-            int(number): folder
-            for folder in Path(output_dir).glob("checkpoint-*")
-            if (number := folder.name.rpartition("-")[2]).isdigit()
-        }
-        for _, folder in sorted(numbered.items(), reverse=True):
+        for folder in _checkpoints(Path(output_dir)):
             damage = _find_damage(folder)
             if damage is None:
                 found = str(folder)
@@ -33,6 +46,42 @@ def last_checkpoint(output_dir: str | os.PathLike[str]) -> str | None:
             log.warning("%s is not complete (%s), and is skipped", folder, damage)
     path: str | None = hvd.broadcast_object(found)
     return path
+
+
+def mark_owner(checkpoint: Path) -> None:
+    """Record this run in a checkpoint that the Trainer has just written. Call it on rank 0."""
+    try:
+        write_durably(checkpoint / _AUTHOR, [json.dumps(current_author()._asdict()).encode()])
+    except CheckpointError as error:  # The Trainer's own files suffice to continue.
+        log.warning("%s", error)
+
+
+def check_owner(output_dir: Path, only_loads: bool = False) -> None:
+    """Refuse a directory whose newest checkpoint is another run's. Collective."""
+    refusal = ""
+    if hvd.rank() == 0:
+        # The Trainer numbers by step, so a run that has started over has the lower numbers.
+        marks = [x for folder in _checkpoints(output_dir) if (x := folder / _AUTHOR).exists()]
+        if marks:
+            newest = max(marks, key=lambda mark: mark.stat().st_mtime)
+            author, this = Author.from_facts(read_object(newest)), current_author()
+            if may_continue(output_dir, author, this) or (only_loads and may_load(author, this)):
+                if only_loads and (author.run, author.run_id) != (this.run, this.run_id):
+                    log.warning("continuing from %s, which was saved by %s", newest.parent, author)
+            else:
+                refusal = describe_refusal(output_dir, author, this)
+    if refusal := hvd.broadcast_object(refusal):
+        raise CheckpointError(refusal)
+
+
+def _checkpoints(output_dir: Path) -> list[Path]:
+    """Return a Trainer's checkpoints, from the highest step to the lowest."""
+    numbered = {
+        int(number): folder
+        for folder in output_dir.glob("checkpoint-*")
+        if (number := folder.name.rpartition("-")[2]).isdigit()
+    }
+    return [folder for _, folder in sorted(numbered.items(), reverse=True)]
 
 
 def _find_damage(folder: Path) -> str | None:

@@ -27,14 +27,20 @@ if [[ $HPC_DL_SUPERVISOR != "$PPID" ]]; then
     exec "$python" -IS '/home/me/my project/runs/digits/slurm/supervisor.py' --restarts=100 --elastic "$run" "$0"
 fi
 export HPC_DL_HANG_TIMEOUT=1800
-trap 'stop=1; kill -USR1 "$step" 2>/dev/null' USR1 TERM  # tell the ranks to save and exit
+trap 'stop=1; signal_step' USR1 TERM  # tell the ranks to save and exit
+
+signal_step() {  # ranks that find the request in their stop file need no signal, which would kill their children
+    [[ -s $HPC_DL_STOP_FILE ]] || kill -USR1 "$step" 2>/dev/null
+}
 
 run_step() {  # run a command unless the job is stopping; a signal interrupts only `wait`
     rm -f "$HPC_DL_OUTCOME"
     [[ -z $stop ]] || return 143
+    unset HPC_DL_STOP_FILE HPC_DL_SHELL_MARKS
+    [[ ! $* =~ -m\ hpc_dl\.launch\.(worker|shell)\  ]] || export HPC_DL_STOP_FILE=$HPC_DL_RUN_DIR/slurm/ranks/stop
     "$@" &
     step=$!
-    [[ -z $stop ]] || kill -USR1 "$step" 2>/dev/null  # the signal arrived before the PID was known
+    [[ -z $stop ]] || signal_step  # the signal arrived before the PID was known
     while wait "$step"; (($? > 128)) && kill -0 "$step" 2>/dev/null; do :; done
     wait "$step"
 }
@@ -55,6 +61,7 @@ export UCX_RC_TIMEOUT="${UCX_RC_TIMEOUT:-4s}"
 export CUDA_VISIBLE_DEVICES="0,1,2,3"
 export SLURM_OVERLAP=1  # restart the ranks without waiting for Slurm to end the failed step
 export PATH='/home/me/my project/.venv/bin':$PATH
+[[ -x ${PATH%%:*}/python3 ]] || { echo "end the Python that submitted the job is missing from ${PATH%%:*}; name an environment with hpc-dl resume --set activate=DIRECTORY" >"$HPC_DL_OUTCOME"; exit 1; }
 
 touch "$run/slurm/excluded"
 mapfile -t chosen < <(scontrol show hostnames "$SLURM_JOB_NODELIST" | grep -vxFf "$run/slurm/excluded" | head -n 2)

@@ -5,12 +5,14 @@ import shutil
 import signal
 import sys
 from pathlib import Path
+from unittest import mock
 
+import pytest
 import torch
 from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainerCallback, TrainingArguments
 
 import hpc_dl.torch as hvd
-from hpc_dl.errors import Interrupted
+from hpc_dl.errors import CheckpointError, Interrupted
 from hpc_dl.transformers import CheckpointCallback, last_checkpoint
 
 
@@ -31,7 +33,7 @@ class Losses(TrainerCallback):
             os.kill(os.getpid(), signal.SIGUSR1)
 
 
-def train(folder, stop=None):
+def train(folder, stop=None, resume=True):
     """Train for two epochs of ten steps; return losses and weights."""
     torch.manual_seed(0)
     sizes = {"n_embd": 16, "n_layer": 1, "n_head": 2, "vocab_size": 50}
@@ -50,7 +52,7 @@ def train(folder, stop=None):
     data = [{"input_ids": row, "labels": row} for row in rows]
     noted = Losses(stop)
     trainer = Trainer(model, args, train_dataset=data, callbacks=[noted, CheckpointCallback()])
-    trainer.train(resume_from_checkpoint=last_checkpoint(args.output_dir))
+    trainer.train(resume_from_checkpoint=last_checkpoint(args.output_dir) if resume else None)
     return noted.losses, torch.cat([p.detach().reshape(-1) for p in model.parameters()])
 
 
@@ -79,6 +81,16 @@ def main():
     assert 0 < len(resumed[0]) < len(losses)
     assert resumed[0].items() <= losses.items()
     assert torch.equal(resumed[1], weights)
+    # Another run neither loads these checkpoints nor saves over them, unless it accepts them.
+    with (
+        mock.patch.dict(os.environ, HPC_DL_RUN_DIR="other"),
+        mock.patch.object(sys, "argv", [*sys.argv, "--lr=1"]),
+    ):
+        for attempt in (lambda: last_checkpoint("stopped"), lambda: train("stopped", resume=False)):
+            with pytest.raises(CheckpointError, match="HPC_DL_CONTINUE_FROM"):
+                attempt()
+        os.environ["HPC_DL_CONTINUE_FROM"] = "stopped"
+        assert last_checkpoint("stopped")
 
 
 def stop_after_every_step():

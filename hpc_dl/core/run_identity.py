@@ -1,0 +1,193 @@
+"""Identify the run that a process belongs to, and decide whose checkpoints it may continue from.
+
+Every checkpoint carries the `Author` that has saved it. A submitted run is identified by a random
+ID in its ``submit.json``, which survives a rename of its directory. Other runs, and those of
+earlier releases, are identified by the path of their directory.
+"""
+
+import hashlib
+import json
+import os
+import shlex
+import sys
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from hpc_dl.core.launcher_env import RUN_DIR, real_path
+from hpc_dl.core.retries import is_transient, retry
+from hpc_dl.core.sweep_task import current_task
+from hpc_dl.errors import CheckpointError
+
+#: Other runs, or checkpoint paths, that this run continues on purpose, separated by colons.
+CONTINUE_FROM = "HPC_DL_CONTINUE_FROM"
+SUBMIT = "submit.json"
+
+
+class Author(NamedTuple):
+    """The run that saves a checkpoint. Whatever is unknown is an empty string."""
+
+    run: str = ""
+    """Its directory, at the time of the save."""
+    run_id: str = ""
+    command: str = ""
+    """The script and its arguments, as the rank has received them."""
+    submitted: str = ""
+    """A hash of the command as it was submitted. Unlike `command`, it has no paths of one job."""
+
+    @classmethod
+    def from_facts(cls, facts: Mapping[str, Any]) -> "Author":
+        """Read the entries that were stored with a checkpoint."""
+        author = cls(*(str(facts.get(name) or "") for name in cls._fields))
+        if author.run and not author.run_id:
+            return author._replace(run_id=os.path.realpath(author.run))
+        return author
+
+    @property
+    def words(self) -> list[str]:
+        """The script's file name and its arguments."""
+        try:
+            script, *arguments = shlex.split(self.command)
+        except ValueError:
+            return [""]
+        return [os.path.basename(script), *arguments]
+
+    def __str__(self) -> str:
+        if not self.command:
+            return f"the run {self.run}" if self.run else "an unknown job"
+        name = f"the run {self.run}" if self.run else "a job without a run directory"
+        return f"{name} (`{self.command}`)"
+
+
+def current_author() -> Author:
+    """Describe the run of this process. It reads a file, so call it on one rank."""
+    command = shlex.join(sys.argv)
+    if not (run := os.environ.get(RUN_DIR)):
+        return Author(command=command)
+    run, submitted = os.path.abspath(run), ""
+    identity, record = _identify(Path(run))
+    # `hpc-dl launch` may run any command in the directory of a submitted run.
+    if "HPC_DL_SUPERVISOR" in os.environ:
+        with suppress(KeyError, TypeError, ValueError):
+            script, *arguments = record["command"]
+            task, variables = current_task(), dict(record["settings"]["environment"])
+            variables.pop(CONTINUE_FROM, None)
+            words = [os.path.normpath(script), *arguments, task.settings if task else ""]
+            text = json.dumps([" ".join(words).split(), variables], sort_keys=True)
+            submitted = hashlib.sha256(text.encode()).hexdigest()[:16]
+    return Author(run, identity, command, submitted)
+
+
+def _identify(run: Path) -> tuple[str, Mapping[str, Any]]:
+    """Return the ID of a run or of an array's task, and its submission if it has one."""
+    record, task = read_object(run / SUBMIT), ""
+    if not record and run.name.isdigit():
+        array = read_object(run.parent / SUBMIT)
+        if array.get("template") == "array":
+            record, task = array, f"/{run.name}"
+    identity = record.get("run_id")
+    return (f"{identity}{task}" if identity else os.path.realpath(run)), record
+
+
+def read_object(path: Path) -> Mapping[str, Any]:
+    """Return the JSON object in a file, or an empty one if the file is missing or corrupt.
+
+    Raises:
+        CheckpointError: The file system has a lasting fault, so it is unknown what the file says.
+    """
+    try:
+        values = json.loads(retry(path.read_bytes, path))
+    except (OSError, ValueError, RecursionError) as error:
+        if isinstance(error, OSError) and is_transient(error):
+            raise CheckpointError(f"cannot read {path}: {error.strerror}") from error
+        return {}
+    return values if isinstance(values, dict) else {}
+
+
+def is_copy(run: Path, former: Path, identity: str) -> bool:
+    """Return whether the run with an ID is still in ``former``, and ``run`` is somewhere else."""
+    with suppress(OSError):
+        if os.path.samefile(run, former):  # Links and mounts give a directory several names.
+            return False
+    found, record = _identify(former)
+    return bool(record) and found == identity
+
+
+def is_own(author: Author, this: Author) -> bool:
+    """Return whether a checkpoint was saved by this run, under whichever name it had then."""
+    if not this.run or author.run_id != this.run_id:
+        return False
+    return not is_copy(Path(this.run), Path(author.run), this.run_id)
+
+
+def named_path(argument: str) -> str:
+    """Return the part of an argument that may be a path.
+
+    >>> named_path("--out=runs/a"), named_path("ckpt=runs/lr=1"), named_path("runs/lr=1")
+    ('runs/a', 'runs/lr=1', 'runs/lr=1')
+    """
+    name, equals, value = argument.partition("=")
+    return value if equals and "/" not in name else argument
+
+
+def may_continue(path: Path, author: Author, this: Author) -> bool:
+    """Return whether this run may train on from checkpoints, and replace them.
+
+    Args:
+        path: The checkpoint, or the directory with the checkpoints.
+        author: The run that has saved the newest one.
+        this: The result of `current_author`.
+    """
+    path = _real(path)
+    if not (author.run or this.run):  # Only the directory tells such jobs apart.
+        return True
+    if is_own(author, this) or (this.run and path.is_relative_to(_real(this.run))):
+        return True
+    accepted = [_real(x) for x in os.environ.get(CONTINUE_FROM, "").split(os.pathsep) if x]
+    places = [path, _real(author.run)] if author.run else [path]
+    if any(place.is_relative_to(folder) for place in places for folder in accepted):
+        return True
+    if (task := current_task()) is not None and not task.needs_claim(path):
+        return True
+    if author.run_id == this.run_id:  # A copy has the command of its original.
+        return False
+    if author.submitted and this.submitted:
+        is_same_command = author.submitted == this.submitted
+    else:
+        is_same_command = author.words == this.words
+    # A path that both commands name is shared by accident as easily as one in the script.
+    return is_same_command or bool(_named_by(this, path) - _named_by(author, path))
+
+
+def may_load(author: Author, this: Author) -> bool:
+    """Return whether a run may load what it may not continue: another script, such as a test."""
+    return author.run_id != this.run_id and author.words[0] != this.words[0]
+
+
+def describe_refusal(path: Path, author: Author, this: Author) -> str:
+    """Return the error for checkpoints that fail `may_continue`."""
+    if author.run_id == this.run_id:
+        relation = f"the run {this.run} is a copy of it"
+    else:
+        relation = f"this is {this}"
+    option = shlex.quote(f"{CONTINUE_FROM}={author.run or _real(path)}")
+    if "HPC_DL_SUPERVISOR" in os.environ:
+        how = f"pass `--set environment.{option}` to `hpc-dl resume` or `hpc-dl submit`"
+    else:
+        how = f"set {option}"
+    return (
+        f"{_real(path)} was saved by {author}, and {relation}. To keep the runs apart, save in "
+        f"os.environ['{RUN_DIR}'], or move those checkpoints away. To continue from them, and "
+        f"replace them, {how}"
+    )
+
+
+def _named_by(author: Author, path: Path) -> set[Path]:
+    """Return the arguments of a command that lead to a path, other than the working directory."""
+    named = {_real(text) for word in author.words[1:] if (text := named_path(word))}
+    return {x for x in named if path.is_relative_to(x) and not _real(".").is_relative_to(x)}
+
+
+def _real(path: str | Path) -> Path:
+    return Path(real_path(os.path.expanduser(path)))
