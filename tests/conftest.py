@@ -16,6 +16,8 @@ import pytest
 import simulator
 import simulator.build
 
+from hpc_dl.core import retries
+
 IS_RANK = "HPC_DL_TEST_FAILURES" in os.environ  # set by run_parallel.py
 #: ``sim`` or ``gpu`` where the tests were asked to run on an accelerator.
 ACCELERATOR = os.environ.get(simulator.DEVICE, "")
@@ -33,6 +35,8 @@ for _number in (signal.SIGINT, signal.SIGHUP, *([] if IS_RANK else [signal.SIGQU
 # Other tests run beside. A rank that waits in MPI would occupy the core that another one needs, and
 # a step on two ranks then takes several times as long.
 os.environ.setdefault("OMPI_MCA_mpi_yield_when_idle", "1")
+# The threads of OpenMP and BLAS spin as well: on busy cores, two take ten times as long as one.
+os.environ.setdefault("OMP_NUM_THREADS", "1")
 
 # What tests start finds a file there that makes torch's optimizers start in half the time.
 _path = [str(Path(__file__).parent / "support" / "quick_start"), os.environ.get("PYTHONPATH")]
@@ -41,6 +45,9 @@ os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, _path))
 # Containers often set this. Each rank would then compile the package, which takes half a second.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
+
+# A test of a failing disk gets one more attempt, and does not wait for the disk to recover.
+retries.RETRY_SECONDS = 0.0
 
 
 #: Files that begin first, so that no process is still busy with one when the others have ended.
