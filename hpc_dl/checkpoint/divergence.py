@@ -702,7 +702,7 @@ class DivergenceMonitor:
         if divergence is not None:
             log.warning("training has diverged: %s", divergence)
         for folder in self.folders:
-            if folder.is_dir():
+            if os.path.isdir(folder):  # Unlike `Path.is_dir`, it does not raise.
                 record_divergence(folder, divergence)
 
 

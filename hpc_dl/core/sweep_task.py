@@ -13,6 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from hpc_dl.core.retries import retry
 from hpc_dl.errors import CheckpointError
 
 #: The task's run directory, and its values of the grid. The job script sets both.
@@ -47,8 +48,9 @@ class SweepTask(NamedTuple):
 
     def owner(self, path: Path) -> str | None:
         """Return the index of the task that has claimed a path, if any."""
+        link = self._link(path)
         try:
-            return os.readlink(self._link(path))
+            return retry(lambda: os.readlink(link), link)
         except FileNotFoundError:
             return None
 
@@ -57,9 +59,9 @@ class SweepTask(NamedTuple):
         link = self._link(path)
         try:
             while (owner := self.owner(path)) is None:
-                link.parent.mkdir(exist_ok=True)
+                retry(lambda: link.parent.mkdir(exist_ok=True), link.parent)
                 with suppress(FileExistsError):
-                    link.symlink_to(self.folder.name)
+                    retry(lambda: link.symlink_to(self.folder.name), link)
         except OSError as error:
             raise CheckpointError(
                 f"cannot record in {link.parent} that this task owns {path}: {error.strerror}"

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from hpc_dl.core.json_lines import parse_fields, parse_object, read_tails
+from hpc_dl.core.retries import retry, without_waiting
 from hpc_dl.observe.metrics import to_json
 from hpc_dl.observe.run_directory import METRICS
 
@@ -117,11 +118,16 @@ def read_rollbacks(run: Path) -> list[Rollback]:
 def record_divergence(folder: Path, divergence: Divergence | None) -> None:
     """Mark a directory as diverged, or remove the mark. Disk errors are only logged."""
     path = folder / DIVERGED
-    try:
+
+    def update() -> None:
         if divergence is not None:
             path.write_text(json.dumps(divergence._asdict() | vars(divergence)) + "\n")
         elif path.exists():
             path.unlink(missing_ok=True)
+
+    try:
+        with without_waiting():
+            retry(update, path)
     except OSError as error:
         log.warning("cannot update %s: %s", path, error.strerror)
 

@@ -6,6 +6,7 @@ Every operation outlives a brief fault, by the rule in `hpc_dl.core.retries`.
 
 import errno
 import os
+import stat
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, suppress
@@ -70,7 +71,15 @@ def on_disk(doing: str, path: Path, operation: Callable[[], T]) -> T:
 
 def exists(path: Path) -> bool:
     """Return whether a file or directory exists; raises `StorageError` if that is unknown."""
-    return on_disk("read", path, path.exists)
+
+    def look() -> bool:  # Since Python 3.14, `Path.exists` answers False after any error.
+        try:
+            os.stat(path)
+        except _MISSING:
+            return False
+        return True
+
+    return on_disk("read", path, look)
 
 
 def read_file(path: Path) -> bytes:
@@ -214,7 +223,7 @@ def make_folder(path: Path) -> bool:
                 make_folder(path.parent)
                 os.mkdir(path)
         except FileExistsError:
-            if not path.is_dir():
+            if not stat.S_ISDIR(os.stat(path).st_mode):
                 raise
             return may_be_ours
         except OSError:

@@ -124,7 +124,8 @@ def find_nodes(node_local: Path, shared: Path, ranks: Ranks) -> tuple[Path, Node
 
     def lowest_rank() -> Any:
         found = []
-        for path in on_disk("read", folder, lambda: list(folder.glob(_MARKER + "*"))):
+        names = on_disk("read", folder, lambda: os.listdir(folder))
+        for path in (folder / name for name in names if name.startswith(_MARKER)):
             if path.suffix == marker.suffix:
                 found.append(int(path.stem.removeprefix(_MARKER)))
             else:  # from a job that was killed here

@@ -15,6 +15,7 @@ from disk import Fault, FaultyDisk
 
 from hpc_dl.checkpoint.format.tree import unflatten
 from hpc_dl.checkpoint.store import Store
+from hpc_dl.core import retries
 from hpc_dl.core.files import PART
 from hpc_dl.errors import CheckpointError
 
@@ -63,6 +64,7 @@ def hit(root: Path, fault: Fault | None) -> tuple[int, int]:
     if child == 0:
         code = 1
         try:
+            retries.RETRY_SECONDS = 0.0  # This disk stays full, so waiting would not help.
             disk = FaultyDisk(fault, stash)
             with disk.mounted():
                 try:

@@ -129,6 +129,25 @@ def test_the_run_ends_as_if_it_had_never_seen_the_batches(tmp_path, faults):
     assert read_divergence(tmp_path) is None, "Slurm would not requeue the job"
 
 
+@pytest.mark.parametrize("script_starts_them", [False, True])
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_a_return_to_step_0_repeats_the_start_of_persistent_workers(tmp_path, script_starts_them):
+    def make(faults: Mapping[int, str]) -> Training:
+        training = Training(faults)
+        options = {"num_workers": 1, "persistent_workers": True, "multiprocessing_context": "fork"}
+        batches = training.sampler.batches
+        training.loader = DataLoader(range(SAMPLES), batch_sampler=batches, **options)
+        if script_starts_them:
+            next(iter(training.loader))
+        return training
+
+    training, clean = make({3: "data"}).run(tmp_path), make({})
+    clean.train(None, 0, [3])
+    torch.testing.assert_close(
+        training.model.state_dict(), clean.model.state_dict(), rtol=0, atol=0
+    )
+
+
 def test_a_loop_outside_run_restarts_and_then_skips(tmp_path):
     faults = {17: "spike", 19: "spike"}  # The second comes before a restart has a history.
     for is_last in (False, False, True):

@@ -14,6 +14,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from failing_files import Clock, FailingFiles, Fault
 from PIL import Image
 from waiting import wait_until
 
@@ -223,6 +224,20 @@ def test_a_failing_file_system_is_no_damaged_shard(
     monkeypatch.setattr(index.os, "pread", pread)
     with pytest.raises(DataError, match=r"cannot be read \(Stale file handle\)"):
         data[3]
+
+
+def test_one_failed_operation_costs_no_sample(tmp_path: Path) -> None:
+    def read(fault: Fault | None) -> FailingFiles:
+        data, files = PackedDataset(tmp_path), FailingFiles(tmp_path, Clock(), fault)
+        with files.mounted():
+            assert data[3]["n"] == 3
+        return files
+
+    numbered(tmp_path)
+    operations = read(None).operations
+    assert {"open", "fstat", "pread"} <= {operation.call for operation in operations}
+    for operation in operations:
+        assert read(Fault(operation, errno.EIO, 0)).has_failed
 
 
 @pytest.mark.timeout(120)

@@ -1,5 +1,6 @@
 """A text is cut into windows, each of which comes once in an epoch."""
 
+import errno
 from pathlib import Path
 
 import numpy as np
@@ -7,6 +8,7 @@ import pytest
 
 from hpc_dl.data import Bytes, Windows, load_tokens, split_text
 from hpc_dl.data.text import loading, tokens
+from hpc_dl.errors import DataError
 
 
 def test_windows_cover_a_text_once_and_know_the_next_token() -> None:
@@ -16,6 +18,16 @@ def test_windows_cover_a_text_once_and_know_the_next_token() -> None:
     assert inputs.shape == (14, 7)  # 49 of the 50 tokens of each part have a next one in it
     assert sorted(inputs.flat) == [*range(49), *range(50, 99)]
     np.testing.assert_array_equal(following, inputs + 1)
+
+
+def test_a_cache_that_cannot_be_mapped_is_named(tmp_path: Path, monkeypatch) -> None:
+    def refuse(*_: object) -> None:
+        raise OSError(errno.ENODEV, "No such device")
+
+    monkeypatch.setattr(np, "memmap", refuse)
+    (tmp_path / "book.txt").write_text("A line of text.\n" * 300_000)
+    with pytest.raises(DataError, match=r"cache cannot be mapped.*XDG_CACHE_HOME"):
+        load_tokens([tmp_path / "book.txt"], "utf-8", Bytes(), tmp_path / "cache")
 
 
 def test_each_epoch_cuts_elsewhere_but_always_alike() -> None:

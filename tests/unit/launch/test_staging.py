@@ -5,6 +5,7 @@ import shutil
 import socket
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -19,7 +20,7 @@ from staged import contents, make_data, make_environment, make_packed
 
 from hpc_dl.data import PackedDataset
 from hpc_dl.launch.slurm import stage as slurm_stage
-from hpc_dl.launch.staging import broadcast
+from hpc_dl.launch.staging import archive, broadcast
 from hpc_dl.launch.staging import nodes as nodes_module
 from hpc_dl.launch.staging.agent import StagingAgent
 from hpc_dl.launch.staging.broadcast import PIECE_BYTES, BroadcastPeer, FileBroadcast, Trees, cut
@@ -271,6 +272,17 @@ def test_the_archive_of_an_environment_is_cached_until_it_changes(
     assert "packing" in staged(keep=True)
     assert (copy / "bin" / "new").exists()
     assert len(list(tmp_path.glob("cache/hpc_dl/environments/env-*"))) == 1
+
+
+def test_the_partial_archive_of_a_job_on_another_node_is_kept(tmp_path: Path) -> None:
+    environment = archive.list_environment(make_environment(tmp_path / "env"))
+    path = archive.archive_path(environment, tmp_path)
+    active, abandoned = (path.with_name(f"{path.name}.{token}.part") for token in "ab")
+    active.touch()
+    abandoned.touch()
+    os.utime(abandoned, (0, 0))
+    archive.pack(environment, path, threading.Event())
+    assert [file.exists() for file in (path, active, abandoned)] == [True, True, False]
 
 
 def test_a_source_that_changes_meanwhile_is_not_copied(tmp_path: Path) -> None:

@@ -18,6 +18,7 @@ import pytest
 from rich.console import Console
 
 from hpc_dl.observe import MetricsWriter, Progress, Run, read_metrics
+from hpc_dl.observe.heartbeat import read_heartbeats
 from hpc_dl.observe.progress import format_metrics
 from hpc_dl.observe.run import Stopwatch, result_table
 
@@ -308,6 +309,27 @@ def test_a_line_that_is_cut_off_is_removed(tmp_path: Path) -> None:
             resource.setrlimit(resource.RLIMIT_FSIZE, limits)
         metrics.write({"epoch": 3})
     assert [record["epoch"] for record in read_metrics(path)] == [1, 3]
+
+
+def test_a_run_outlives_its_log_its_chart_and_a_hole(tmp_path: Path, monkeypatch) -> None:
+    class FullLog(io.StringIO):
+        def flush(self) -> None:
+            raise OSError(errno.EDQUOT, "Disk quota exceeded")
+
+    monkeypatch.setattr("sys.stdout", FullLog())
+    (tmp_path / "curve.png").mkdir()
+    (tmp_path / ".rank-0.json").write_bytes(bytes(100))
+    assert read_heartbeats(tmp_path) == []
+    path = tmp_path / "metrics.jsonl"
+    with Run(tmp_path, 4, 1) as run:
+        for loss in range(3):
+            run.record({"loss": loss})
+        lines = path.read_bytes().splitlines(keepends=True)
+        path.write_bytes(bytes(len(lines[0]) + 5) + lines[1][5:] + lines[2])
+        run.record({"loss": 3})
+        run.finish({})
+    assert [record["loss"] for record in read_metrics(path)] == [0, 1, 2, 3]
+    assert (tmp_path / "summary.json").exists()
 
 
 def test_metrics_of_a_full_disk_are_written_later(
