@@ -1,23 +1,27 @@
 """Log a run's metrics to the experiment trackers TensorBoard, MLflow and Weights & Biases.
 
-Rank 0 writes into the run directory. Nothing is sent over the network unless a tracker's own
-environment variables request it.
+Each client runs in a child process of rank 0 (`hpc_dl.observe.tracker_process`), and writes into
+the run directory. Nothing is sent over the network unless a tracker's own environment variables
+request it.
 """
 
 import importlib.util
 import logging
+import math
 import os
 import re
 import secrets
 import sys
 import time
-from collections.abc import Callable, Mapping
-from functools import partial
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple
 
+from hpc_dl.core import shutdown
 from hpc_dl.errors import MissingComponentError, OptionError
 from hpc_dl.observe.metrics import is_number
+from hpc_dl.observe.tracker_process import Entry, Tracker, TrackerProcess
 
 log = logging.getLogger("hpc_dl")
 #: The variable that lists the enabled trackers, separated by commas.
@@ -26,34 +30,27 @@ VARIABLE = "HPC_DL_TRACKERS"
 _POSITION = ("epoch", "step", "seconds")
 
 
-class Tracker(Protocol):
-    """The interface of an experiment tracker."""
-
-    def write(self, step: int, values: Mapping[str, float]) -> None:
-        """Write the metrics of a step."""
-
-    def close(self) -> None:
-        """Flush and close the tracker."""
-
-
 class TensorBoard:
     """Writes TensorBoard event files to ``tensorboard`` in the run directory."""
 
-    def __init__(self, folder: Path, step: int):
-        """Start at ``step``, which hides an earlier start's events from that step on."""
-        from tensorboard.compat.proto.event_pb2 import Event, SessionLog
-        from tensorboard.compat.proto.summary_pb2 import Summary
+    def __init__(self, folder: Path):
         from tensorboard.summary.writer.event_file_writer import EventFileWriter
 
-        self._event, self._summary = Event, Summary
         self._writer = EventFileWriter(str(folder / "tensorboard"))
-        begin = SessionLog(status=SessionLog.START)
-        self._writer.add_event(Event(wall_time=time.time(), step=step, session_log=begin))
+        self._step = math.inf
 
-    def write(self, step: int, values: Mapping[str, float]) -> None:
-        entries = [self._summary.Value(tag=tag, simple_value=v) for tag, v in values.items()]
-        event = self._event(wall_time=time.time(), step=step, summary=self._summary(value=entries))
-        self._writer.add_event(event)
+    def write(self, entries: Sequence[Entry]) -> None:
+        from tensorboard.compat.proto.event_pb2 import Event, SessionLog
+        from tensorboard.compat.proto.summary_pb2 import Summary
+
+        for step, when, values in entries:
+            if step < self._step:  # A start or a rollback hides earlier events from this step on.
+                begin = SessionLog(status=SessionLog.START)
+                self._writer.add_event(Event(wall_time=when, step=step, session_log=begin))
+            self._step = step
+            scalars = [Summary.Value(tag=tag, simple_value=v) for tag, v in values.items()]
+            self._writer.add_event(Event(wall_time=when, step=step, summary=Summary(value=scalars)))
+        self._writer.flush()
 
     def close(self) -> None:
         self._writer.close()
@@ -62,31 +59,32 @@ class TensorBoard:
 class MLflow:
     """Logs to ``mlflow.db`` in the run directory, or to ``MLFLOW_TRACKING_URI`` if it is set."""
 
-    def __init__(self, folder: Path, step: int):
-        from mlflow.entities import Metric
+    def __init__(self, folder: Path):
+        os.environ.setdefault("MLFLOW_DISABLE_TELEMETRY", "true")
         from mlflow.tracking import MlflowClient
 
-        self._metric = Metric
-        uri = os.environ.get("MLFLOW_TRACKING_URI") or f"sqlite:///{folder.absolute()}/mlflow.db"
+        uri = os.environ.get("MLFLOW_TRACKING_URI") or f"sqlite:///{folder}/mlflow.db"
         self._client = MlflowClient(tracking_uri=uri)
-        known = folder / "mlflow.run"  # A restart continues the same MLflow run.
-        if known.exists():
-            self._run = known.read_text()
-            return
+        self._run = _run_id(folder / "mlflow.run", lambda: self._create_run(folder.name))
+
+    def _create_run(self, name: str) -> str:
         experiment = self._client.get_experiment_by_name("hpc_dl")
         number = (
             self._client.create_experiment("hpc_dl")
             if experiment is None
             else experiment.experiment_id
         )
-        self._run = self._client.create_run(number, run_name=folder.name).info.run_id
-        known.write_text(self._run)
+        return str(self._client.create_run(number, run_name=name).info.run_id)
 
-    def write(self, step: int, values: Mapping[str, float]) -> None:
-        now = int(1000 * time.time())
-        # MLflow rejects other characters.
-        names = {re.sub(r"[^\w\-./ ]", "_", name): value for name, value in values.items()}
-        metrics = [self._metric(name, value, now, step) for name, value in names.items()]
+    def write(self, entries: Sequence[Entry]) -> None:
+        from mlflow.entities import Metric
+
+        metrics = [
+            # MLflow rejects other characters.
+            Metric(re.sub(r"[^\w\-./ ]", "_", name), value, int(1000 * when), step)
+            for step, when, values in entries
+            for name, value in values.items()
+        ]
         self._client.log_batch(self._run, metrics=metrics)
 
     def close(self) -> None:
@@ -96,35 +94,55 @@ class MLflow:
 class WeightsAndBiases:
     """Logs to ``wandb`` in the run directory, for a later upload with ``wandb sync``."""
 
-    def __init__(self, folder: Path, step: int):
+    def __init__(self, folder: Path):
+        os.environ.setdefault("WANDB_ERROR_REPORTING", "false")
+        os.environ.pop("WANDB_SERVICE", None)  # The script's own service ends with the script.
         import wandb
 
-        known = folder / "wandb.run"
-        name = known.read_text() if known.exists() else secrets.token_hex(4)
-        known.write_text(name)
-        mode = os.environ.get("WANDB_MODE", "offline")
+        # When Slurm signals all processes, W&B's service ends, and the client would not replace it.
+        with suppress(Exception, SystemExit):
+            wandb.teardown()
         self._run = wandb.init(
             project=os.environ.get("WANDB_PROJECT", "hpc_dl"),
             name=folder.name,
-            id=name,
+            id=_run_id(folder / "wandb.run", lambda: secrets.token_hex(4)),
             dir=folder,
-            mode=mode,
-            # Without this, a requeued job overwrites the run's history on the server. Offline,
-            # there is no server to resume from, and `wandb sync` joins the starts by their id.
-            resume=None if mode in ("offline", "dryrun", "disabled") else "allow",
+            mode=os.environ.get("WANDB_MODE", "offline"),
+            # Without this, each start overwrites the run's history, also in `wandb sync`.
+            resume="allow",
         )
+        # W&B's own step cannot go back, so it would drop the steps that a run repeats.
+        self._run.define_metric("*", step_metric="step")
 
-    def write(self, step: int, values: Mapping[str, float]) -> None:
-        self._run.log(dict(values), step=step)
+    def write(self, entries: Sequence[Entry]) -> None:
+        for step, _, values in entries:
+            self._run.log({**values, "step": step})
 
     def close(self) -> None:
         self._run.finish()
 
 
+def _run_id(file: Path, create: Callable[[], str]) -> str:
+    """Return the tracker's ID of a run, which a restart continues and a copy does not.
+
+    Args:
+        file: Holds the ID and its own path. A crash may have left it empty or full of zeros.
+        create: Returns the ID of a new run.
+    """
+    content = file.read_bytes() if file.exists() else b""
+    known, _, written_at = os.fsdecode(content).partition("\n")
+    is_copy = os.path.isfile(written_at) and not file.samefile(written_at)
+    if is_copy or not known.isalnum():
+        known = create()
+    if (new := os.fsencode(f"{known}\n{file}")) != content:
+        file.write_bytes(new)
+    return known
+
+
 class _Program(NamedTuple):
     """A tracker's factory, the module that it needs, and the extra that installs that module."""
 
-    make: Callable[[Path, int], Tracker]
+    make: Callable[[Path], Tracker]
     module: str
     extra: str
 
@@ -158,47 +176,46 @@ def check_trackers(names: str) -> tuple[str, ...]:
 
 
 class Trackers:
-    """The enabled trackers of a run. One that fails is disabled, and training continues."""
+    """The enabled trackers of a run. Only `close` waits for them, and no method raises."""
 
     def __init__(self, folder: Path, names: str | None = None):
-        """Select the trackers. Each is opened at the first record.
+        """Select the trackers. Each is started at the first record.
 
         Args:
             folder: The run directory.
             names: Comma-separated tracker names. Defaults to ``HPC_DL_TRACKERS``.
         """
         given = os.environ.get(VARIABLE, "") if names is None else names
-        self._folder, self.names = folder, check_trackers(given)
-        """The names of the trackers that have not failed."""
-        self._open: dict[str, Tracker] = {}
-
-    def _begin(self, name: str, step: int) -> None:
-        self._open[name] = _PROGRAMS[name].make(self._folder, step)
+        self._folder, self.names = folder.absolute(), check_trackers(given)
+        """The names of the trackers whose processes have not failed."""
+        self._processes: dict[str, TrackerProcess] = {}
 
     def write(self, record: Mapping[str, Any]) -> None:
         """Log the numeric metrics of a ``metrics.jsonl`` record."""
-        step = record.get("step", record.get("epoch", 0))
-        for name in self.names:
-            if name not in self._open:
-                self._try(name, partial(self._begin, name, step))
         values = {
             name: float(value)
             for name, value in record.items()
             if name not in _POSITION and is_number(value)
         }
-        for name, tracker in list(self._open.items()):
-            self._try(name, partial(tracker.write, step, values))
+        entry = Entry(record.get("step", record.get("epoch", 0)), time.time(), values)
+        for name in self.names:
+            try:
+                if name not in self._processes:
+                    self._processes[name] = TrackerProcess(name, _PROGRAMS[name].make, self._folder)
+                self._processes[name].send(entry)
+            except OSError as error:
+                log.warning("the tracker %s failed and is disabled: %s", name, error)
+                self.names = tuple(other for other in self.names if other != name)
 
     def close(self) -> None:
-        """Flush and close all trackers."""
-        for name, tracker in list(self._open.items()):
-            self._try(name, tracker.close)
-        self._open.clear()
-
-    def _try(self, name: str, call: Callable[[], object]) -> None:
-        try:
-            call()
-        except Exception as error:  # No tracker error is a reason to stop training.
-            log.warning("the tracker %s failed and is disabled: %s", name, error)
-            self._open.pop(name, None)
-            self.names = tuple(other for other in self.names if other != name)
+        """Wait up to ``HPC_DL_SHUTDOWN_TIMEOUT`` for the trackers to write their last records."""
+        processes, self._processes = self._processes.values(), {}
+        if not processes:
+            return
+        # A failed rank has that time for its whole shutdown, including other exit handlers.
+        seconds = shutdown.timeout(os.environ) / (3 if shutdown.has_failed() else 1)
+        deadline = time.monotonic() + seconds
+        for process in processes:
+            process.finish(deadline)
+        for process in processes:
+            process.wait(deadline)

@@ -38,7 +38,6 @@ def report(step: Any = None, of: Any = None, epoch: Any = None, **metrics: Any) 
 
     Raises:
         OptionError: A value is not a number, or the run directory holds a completed run.
-        DataError: The metrics file of an earlier start is corrupt.
 
     >>> for step in range(1, 1001):  # doctest: +SKIP
     ...     loss = train_a_step()

@@ -7,7 +7,6 @@ import sys
 import time
 from collections.abc import Sequence
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -20,7 +19,7 @@ from hpc_dl.observe import progress as step_progress
 from hpc_dl.observe import reporter as report_recorder
 from hpc_dl.observe.heartbeat import read_heartbeats, read_run_position
 from hpc_dl.observe.reporter import Reporter
-from hpc_dl.observe.trackers import Trackers, WeightsAndBiases
+from hpc_dl.observe.trackers import Trackers
 
 
 def steps_in(folder: Path, name: str = "loss") -> list[int]:
@@ -160,7 +159,6 @@ def test_a_run_in_a_long_step_has_not_stopped(
 def test_trackers_get_steps_over_all_epochs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Weights & Biases drops what comes for an earlier step."""
     got: list[int] = []
     monkeypatch.setattr(Trackers, "write", lambda _, record: got.append(record["step"]))
     for epochs in ((1, 2), (3,)):
@@ -291,18 +289,6 @@ def test_a_restart_places_metrics_with_their_own_count(tmp_path: Path) -> None:
     assert steps_in(tmp_path) == [*range(1, 41)]
     assert steps_in(tmp_path, "test_loss") == [1, 2, 3, 4]
     assert json.loads((tmp_path / "summary.json").read_text())["steps"] == 40
-
-
-@pytest.mark.parametrize(("mode", "resume"), [("online", "allow"), ("offline", None)])
-def test_a_requeued_job_resumes_its_wandb_run(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mode: str, resume: str | None
-) -> None:
-    calls: list[dict[str, Any]] = []
-    monkeypatch.setitem(sys.modules, "wandb", SimpleNamespace(init=lambda **kw: calls.append(kw)))
-    monkeypatch.setenv("WANDB_MODE", mode)
-    for step in (0, 5):
-        WeightsAndBiases(tmp_path, step)
-    assert [(call["id"], call["resume"]) for call in calls] == [(calls[0]["id"], resume)] * 2
 
 
 def test_a_reported_tensor_may_be_overwritten_as_by_a_cuda_graph(tmp_path: Path) -> None:
