@@ -4,6 +4,7 @@ These frameworks, and Accelerate, Transformers and Lightning on top of torch, re
 that their own launchers would set.
 """
 
+import binascii
 import json
 import re
 import zlib
@@ -37,6 +38,8 @@ PORTS = range(20_000, 29_000)
 _LOOPBACK = "127.0.0.1"
 #: Half of Linux's limit on the length of one environment variable.
 _LONGEST = 1 << 16
+#: Marks a compressed value of `LAUNCH_HOSTS`. No host name starts with it.
+_COMPRESSED = "%"
 #: Together, these are equal on all ranks of a job and change when it restarts.
 _JOB_VARIABLES = (
     *("PMIX_NAMESPACE", "SLURM_JOB_ID", "SLURM_RESTART_COUNT"),
@@ -159,7 +162,7 @@ def find_nodes(place: RankPlacement, environ: Mapping[str, str]) -> list[Node]:
     if place.local_size == size:
         return [Node(_LOOPBACK, size)]
     if LAUNCH_HOSTS in environ:
-        names, ranks = split_hosts(environ[LAUNCH_HOSTS].split(","))
+        names, ranks = split_hosts(_unpack_hosts(environ[LAUNCH_HOSTS]).split(","))
     elif tasks := find_task_map(place.launcher, environ):
         counts = Counter(tasks.nodes)
         names, ranks = tasks.names, [counts[node] for node in range(len(tasks.names))]
@@ -288,6 +291,19 @@ def split_hosts(hosts: Sequence[str]) -> tuple[list[str], list[int]]:
     """Split entries such as ``a:2`` and ``b`` into names and numbers of ranks."""
     pairs = [host.partition(":") for host in hosts if host]
     return [name for name, *_ in pairs], [int(ranks or 1) for *_, ranks in pairs]
+
+
+def pack_hosts(hosts: str) -> str:
+    """Return a host list as the value of `LAUNCH_HOSTS`, compressed if Linux could refuse it."""
+    if len(hosts) < _LONGEST:
+        return hosts
+    return _COMPRESSED + binascii.b2a_base64(zlib.compress(hosts.encode()), newline=False).decode()
+
+
+def _unpack_hosts(value: str) -> str:
+    if not value.startswith(_COMPRESSED):
+        return value
+    return zlib.decompress(binascii.a2b_base64(value.removeprefix(_COMPRESSED))).decode()
 
 
 def _is_by_mpirun(environ: Mapping[str, str]) -> bool:

@@ -6,6 +6,7 @@ import shlex
 import shutil
 import signal
 import socket
+import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
@@ -36,9 +37,18 @@ DIALECTS = {
         terminate=(signal.SIGINT,) * 2,
         failure=re.compile(r"task rank (?P<rank>\d+) on host \S+ failed(?P<cause>.*) and exit-on"),
     ),
-    "pals": Dialect("mpiexec", re.compile(rb"^\S+ (\d+): ")),
+    "pals": Dialect(
+        "mpiexec",
+        re.compile(rb"^\S+ (\d+): "),
+        failure=re.compile(
+            r"^\S+: rank (?P<rank>\d+) (?:died from|exited with) "
+            r"(?P<cause>signal \d+|code [1-9]\d*)"
+        ),
+    ),
     "jsrun": Dialect("jsrun", re.compile(rb"^(?:\d+: )?(\d+): ")),
 }
+#: The names of Open MPI's parameter for its remote shell, with their former ones.
+_AGENT = re.compile(r"(plm|pls|orte)_[rs]sh_agent")
 
 
 @dataclass(frozen=True)
@@ -96,12 +106,15 @@ class Allocation:
             slots = [self.gpus] * len(names)
         return fill_hosts(list(zip(names, slots, strict=True)), ranks)
 
-    def command(self, hosts: Sequence[str], environment: dict[str, str]) -> list[str]:
+    def command(
+        self, hosts: Sequence[str], environment: dict[str, str], given: Sequence[str] = ()
+    ) -> list[str]:
         """Return the command of a launcher in `DIALECTS`, and adapt its environment.
 
         Args:
             hosts: ``HOST:RANKS`` for the nodes to use.
             environment: The launcher's environment, which it passes on to the ranks.
+            given: The user's options, which follow this command.
         """
         names, counts = split_hosts(hosts)
         nodes, ranks, most = len(names), sum(counts), max(counts)
@@ -124,8 +137,9 @@ class Allocation:
         per_node = str(equal_slots(hosts, DIALECTS[self.launcher].name))
         if self.launcher == "pals":  # A transferred Python would not find its environment.
             options = ["-n", str(ranks), "--ppn", per_node, "--hosts", ",".join(names), "--envall"]
-            options += ["--cpu-bind", "none", "--no-transfer", "--label", "--line-buffer"]
-            return [self.program, *options]
+            if not any(word.partition("=")[0] == "--cpu-bind" for word in given):
+                options += ["--cpu-bind", "none"]
+            return [self.program, *options, "--no-transfer", "--label", "--line-buffer"]
         # One resource set per node, so that each rank sees all of its GPUs.
         options = ["--nrs", str(nodes), "--rs_per_host", "1", "--tasks_per_rs", per_node]
         options += ["--cpu_per_rs", "ALL_CPUS", "--gpu_per_rs", "ALL_GPUS", "--bind", "rs"]
@@ -161,6 +175,37 @@ class Allocation:
                 del environment[name]
         return [*options, "--export=ALL", "--kill-on-bad-exit=1", "--wait=0", "--label"]
 
+    def open_mpi_options(self, environment: dict[str, str], given: Sequence[str]) -> list[str]:
+        """Make Open MPI start its daemons through PBS or LSF, and return the options for that.
+
+        A build without support for the scheduler, such as the wheel, would log in with ssh. Ranks
+        would then run outside the job, and see the GPUs of other jobs.
+
+        Args:
+            environment: The environment of mpirun, which is adapted.
+            given: The user's options. A remote shell that they or the environment name is kept.
+        """
+        shell = {"PBS": "pbs_tmrsh", "LSF": "blaunch"}[self.scheduler]
+        is_chosen = any(map(_AGENT.search, [*environment, *given]))
+        if is_chosen or not shutil.which(shell, path=environment.get("PATH")):
+            return []
+        # The schedulers know the nodes only by the names that they have listed.
+        parameters, options = {"orte_keep_fqdn_hostnames": "1"}, []
+        if self.scheduler == "PBS":
+            if re.search(r"[\s:]", sys.executable):  # Open MPI would split the path there.
+                return []
+            shell = f"{sys.executable} -m hpc_dl.launch.pbs_shell"
+            # pbs_tmrsh needs the node file, which only the first node may have. PBS tracks a task
+            # by its session, which the daemons must not leave.
+            parameters["plm_rsh_no_tree_spawn"] = "1"
+            parameters["plm_rsh_num_concurrent"] = str(len(self.nodes) + 1)
+            options.append("--leave-session-attached")
+        for name, value in {**parameters, "plm_rsh_agent": shell}.items():
+            since_5 = name.replace("orte_", "prte_").replace("_rsh_", "_ssh_")
+            environment.setdefault(f"OMPI_MCA_{name}", value)
+            environment.setdefault(f"PRTE_MCA_{since_5}", value)
+        return [option for option in options if option not in given]
+
     def shell_command(self, host: str, remote: str) -> list[str]:
         """Return the command that runs a shell command on a node. Many sites forbid ssh."""
         if self.launcher == "srun":
@@ -168,6 +213,9 @@ class Allocation:
             return [str(self.program), *step, "sh", "-c", remote]
         if self.launcher == "flux":
             return [str(self.program), "exec", f"-r{self.nodes.index(host)}", "sh", "-c", remote]
+        if self.launcher == "pals":
+            options = ["-n", "1", "--hosts", host, "--envall", "--no-transfer"]
+            return [str(self.program), *options, "sh", "-c", remote]
         return ssh_command(host, remote)
 
 
@@ -259,12 +307,19 @@ def require_allocation(mpirun: str | None, environ: Mapping[str, str]) -> Alloca
 
 
 def _with_mpiexec(found: Allocation, given: str | None, environ: Mapping[str, str]) -> Allocation:
-    """Select the mpiexec that the user would get by typing its name."""
-    path = environ.get("PATH")
-    program = given or environ.get(MPIRUN_VARIABLE)
-    program = program or shutil.which("mpiexec", path=path) or shutil.which("mpirun", path=path)
-    is_pals = program and re.match(r"mpiexec version \d", program_output([program, "--version"]))
-    return replace(found, launcher="pals" if is_pals else "mpirun", program=program)
+    """Select the mpiexec that the user would get by typing its name, unless it hides PALS.
+
+    The mpiexec of the ``mpi`` extra is first on ``PATH`` without the user having chosen it.
+    """
+    path = environ.get("PATH", os.defpath)
+    chosen = given or environ.get(MPIRUN_VARIABLE)
+    program = chosen or shutil.which("mpiexec", path=path) or shutil.which("mpirun", path=path)
+    own = os.path.dirname(sys.executable)
+    of_site = os.pathsep.join(folder for folder in path.split(os.pathsep) if folder != own)
+    pals = chosen or shutil.which("mpiexec", path=of_site)
+    if pals and re.match(r"mpiexec version \d", program_output([pals, "--version"])):
+        return replace(found, launcher="pals", program=pals)
+    return replace(found, program=program)
 
 
 def _slurm_gpus(environ: Mapping[str, str]) -> int | None:

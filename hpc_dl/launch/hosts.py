@@ -11,11 +11,13 @@ import shlex
 import signal
 import socket
 import subprocess
+import tempfile
 import time
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
+from itertools import pairwise
 
 from hpc_dl.core import shutdown
 from hpc_dl.core.framework_variables import VISIBLE_DEVICES, split_hosts
@@ -63,6 +65,15 @@ _LOCAL_VARIABLES = re.compile(
 RemoteShell = Callable[[str, str], list[str]]
 #: The variable that names the remote shell, which is called like ssh.
 SSH_VARIABLE = "HPC_DL_SSH"
+#: Linux's limit on the length of one argument.
+_LONGEST_ARGUMENT = 1 << 17
+#: For the host options of Open MPI, Hydra and PALS, the option that reads a file instead, and what
+#: precedes the number of ranks there.
+_HOST_FILES = {
+    "--host": ("--hostfile", " slots="),
+    "-hosts": ("-f", ":"),
+    "--hosts": ("--hostfile", ":"),
+}
 #: Seconds between attempts to write to a slow reader.
 _POLL_INTERVAL = 0.05
 #: Seconds between SIGTERM and SIGKILL, before scaling by `shutdown_scale`.
@@ -131,8 +142,22 @@ def host_options(hosts: Sequence[str], mpirun: Mpirun) -> list[str]:
         if set(counts[:-1]) - {counts[0]} or counts[-1] > counts[0]:
             where = ["-hosts", ",".join(f"{n}:{c}" for n, c in zip(names, counts, strict=True))]
         return [*where, "-prepend-pattern", "[0,%r]<stdout>: "]
-    old = re.search(r"Open MPI\) [1-4]\.", mpirun.version)
+    # Under the name mpiexec, these versions call themselves OpenRTE.
+    old = re.search(r"(Open MPI|OpenRTE)\) [1-4]\.", mpirun.version)
     return ["--host", ",".join(hosts), *(["--tag-output"] if old else ["--output", "tag"])]
+
+
+@contextmanager
+def with_host_file(command: Sequence[str]) -> Iterator[list[str]]:
+    """Yield a launcher's command, with its host list in a file if one argument cannot hold it."""
+    for number, (option, hosts) in enumerate(pairwise(command)):
+        if option in _HOST_FILES and len(hosts) >= _LONGEST_ARGUMENT:
+            file_option, separator = _HOST_FILES[option]
+            with tempfile.NamedTemporaryFile("w", prefix="hpc-dl-hosts-") as file:
+                print(hosts.replace(":", separator).replace(",", "\n"), file=file, flush=True)
+                yield [*command[:number], file_option, file.name, *command[number + 2 :]]
+            return
+    yield list(command)
 
 
 def equal_slots(hosts: Sequence[str], launcher: str) -> int:
@@ -180,7 +205,11 @@ def _complete_reports(output: "_TaggedOutput", code: int, size: int) -> dict[int
     if output.first_failure is None or (rank := int(output.first_failure["rank"])) in reports:
         return reports
     cause = output.first_failure["cause"]
-    signals = (number for number in signal.Signals if str(signal.strsignal(number)) in cause)
+    signals = (
+        number
+        for number in signal.Signals
+        if str(signal.strsignal(number)) in cause or cause == f"signal {number:d}"
+    )
     number = signal.SIGKILL if cause == "Out Of Memory" else next(signals, None)
     if number is not None:
         lost = ExitReport(128 + number, f"killed by {number.name}")

@@ -12,7 +12,13 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import BinaryIO
 
-from hpc_dl.core.framework_variables import LAUNCH_HOSTS, LAUNCH_PORT, NETWORK_VARIABLES
+from hpc_dl.core.framework_variables import (
+    LAUNCH_HOSTS,
+    LAUNCH_PORT,
+    NETWORK_VARIABLES,
+    pack_hosts,
+    split_hosts,
+)
 from hpc_dl.core.launcher_env import DEFAULT_ELASTIC_TIMEOUT, EXPECTED_SIZE, HANG_TIMEOUT
 from hpc_dl.core.text import plural
 from hpc_dl.errors import MissingComponentError, OptionError
@@ -22,11 +28,14 @@ from hpc_dl.launch.allocation import DIALECTS, Allocation
 from hpc_dl.launch.elastic.slots import parse_limits
 from hpc_dl.launch.hostfile import assign_ranks, read_hosts
 from hpc_dl.launch.hosts import (
+    SSH_VARIABLE,
+    RemoteShell,
     host_options,
     names_for_all,
     run_on_hosts,
     shared_variables,
     ssh_command,
+    with_host_file,
 )
 from hpc_dl.launch.job import Job, run_job
 from hpc_dl.launch.job_result import JobResult
@@ -238,6 +247,8 @@ def launch(request: Request, out: BinaryIO, err: BinaryIO) -> JobResult:
         if job.environment.get(HANG_TIMEOUT):
             job = replace(job, is_hung=attempt.is_hung)
         if request.is_remote:
+            if not is_tolerant:
+                job = replace(job, command=stack.enter_context(with_host_file(job.command)))
             result = run_on_hosts(job, screen, dialect)
         else:
             with open_terminal(out.fileno()) if interactive else nullcontext() as terminal:
@@ -298,11 +309,12 @@ def plan_job(request: Request, mpirun: Mpirun | None, environ: Mapping[str, str]
     environment = start_environment(mpirun, environ)
     if not request.is_remote:  # Remote ranks count their own host's cores.
         environment = {**core_sharing_variables(request.ranks), **environment}
+    environment |= _limit_pbs_threads(request, environ)
     environment[LAUNCH_PORT] = str(free_port())
     variables = _rank_variables(request)
     exported = [LAUNCH_PORT, *variables]
     if request.hosts:
-        environment[LAUNCH_HOSTS] = names_for_all(request.hosts)
+        environment[LAUNCH_HOSTS] = pack_hosts(names_for_all(request.hosts))
     if request.is_remote:
         exported += [LAUNCH_HOSTS, *(name for name in NETWORK_VARIABLES if name in environment)]
     environment.update(variables)
@@ -327,7 +339,9 @@ def plan_job(request: Request, mpirun: Mpirun | None, environ: Mapping[str, str]
     if has_keepers:
         command = keeper.command(worker[2:])
     if request.allocation and request.allocation.launcher in DIALECTS:
-        site_launcher = request.allocation.command(request.hosts, environment)
+        site_launcher = request.allocation.command(
+            request.hosts, environment, request.mpirun_options
+        )
         command = [*site_launcher, *request.mpirun_options, *command]
     elif mpirun is not None:
         own = [protocol.SOCKET, "OMP_NUM_THREADS"]
@@ -340,10 +354,47 @@ def plan_job(request: Request, mpirun: Mpirun | None, environ: Mapping[str, str]
         options = start_options(mpirun, request.ranks, names, given)
         environment |= allocation_overrides(mpirun, given, environment)
         environment |= variables
+        if request.allocation and mpirun.family == "openmpi":
+            options += request.allocation.open_mpi_options(environment, given)
         command = [os.fspath(mpirun.path), *options, *given, *command]
     return Job(
         command, environment, request.ranks, request.timeout, request.grace, has_keepers=has_keepers
     )
+
+
+def _limit_pbs_threads(request: Request, environ: Mapping[str, str]) -> dict[str, str]:
+    """Limit ``OMP_NUM_THREADS`` to the cores per rank, if its value is that of PBS.
+
+    In every job, PBS sets it and ``NCPUS`` to ``ompthreads``, or else to all cores of a chunk.
+    """
+    threads = environ.get("OMP_NUM_THREADS", "")
+    if "PBS_JOBID" not in environ or not threads.isdecimal() or threads != environ.get("NCPUS"):
+        return {}
+    ranks = max(split_hosts(request.hosts)[1], default=request.ranks)
+    return {
+        "OMP_NUM_THREADS": min(threads, core_sharing_variables(ranks)["OMP_NUM_THREADS"], key=int)
+    }
+
+
+def _remote_shell(request: Request) -> RemoteShell:
+    """Return the way to run a health check on a host, which is the way its ranks are started."""
+    site = request.allocation
+    if site is None or (site.scheduler in ("PBS", "LSF") and SSH_VARIABLE in os.environ):
+        return ssh_command
+    if site.launcher in DIALECTS:
+        return site.shell_command
+    mpirun, given = find_mpirun(request.mpirun), request.mpirun_options
+    environment = start_environment(mpirun, os.environ) | dict(request.environment)
+    is_open_mpi = mpirun.family == "openmpi"
+    options = [*(site.open_mpi_options(environment, given) if is_open_mpi else []), *given]
+    # Other variables may hold secrets, which do not belong on a command line.
+    settings = [
+        f"{name}={value}"
+        for name, value in environment.items()
+        if name.startswith(("OMPI_", "PRTE_", "HYDRA_", "I_MPI_"))
+    ]
+    start = ["env", *settings, os.fspath(mpirun.path), *options, "-n", "1"]
+    return lambda host, remote: [*start, "-host", host, "sh", "-c", remote]
 
 
 def _show_failure(result: JobResult, screen: Screen) -> None:
@@ -398,7 +449,7 @@ def launch_with_restarts(
             limit = max(restarts, recoveries)
             failure = locate(failure, request.hosts, bool(request.elastic))
             if not request.discover:  # Its program decides which hosts are usable.
-                shell = request.allocation.shell_command if request.allocation else ssh_command
+                shell = _remote_shell(request)
                 faulty = find_faulty_hosts(failure, list(read_hosts(request.hosts)), run, shell)
             for host, why in faulty.items():
                 report(f"{host} is at fault: {why}")

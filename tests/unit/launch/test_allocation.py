@@ -8,7 +8,10 @@ import json
 import os
 import socket
 import struct
+import subprocess
+import sys
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -19,10 +22,11 @@ from hpc_dl.core.launcher_env import find_place, find_starter, mpi_remedy
 from hpc_dl.errors import MissingComponentError, OptionError
 from hpc_dl.launch import allocation
 from hpc_dl.launch.allocation import DIALECTS, Allocation, require_allocation, single_node_notice
-from hpc_dl.launch.hosts import host_options, run_on_hosts, shared_variables
+from hpc_dl.launch.hosts import host_options, run_on_hosts, shared_variables, with_host_file
 from hpc_dl.launch.job import Job
-from hpc_dl.launch.mpirun import Mpirun
+from hpc_dl.launch.mpirun import Mpirun, mpi_family
 from hpc_dl.launch.protocol import REPORT_PREFIX, ExitReport, encode
+from hpc_dl.launch.request import Request, plan_job
 from hpc_dl.launch.screen import Screen
 
 Environment = dict[str, str]
@@ -133,6 +137,79 @@ def test_pbs(install: Install, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
     assert options(find(environ)).startswith("-n 8 --ppn 4 --hosts b.site,a.site ")
 
 
+def test_pals_is_preferred_to_the_wheel(
+    install: Install, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "env").mkdir()
+    install("env/mpiexec", "echo 'mpiexec (Open MPI) 5.0.11'")
+    install("mpiexec", "echo mpiexec version 1.8.0")
+    monkeypatch.setattr(sys, "executable", str(tmp_path / "env" / "python"))
+    environ = pbs(tmp_path, "a", "b") | {"PATH": f"{tmp_path}/env:{tmp_path}"}
+    found = require_allocation(None, environ)
+    assert (found.launcher, found.program) == ("pals", str(tmp_path / "mpiexec"))
+    assert found.shell_command("b", "true")[:5] == [found.program, "-n", "1", "--hosts", "b"]
+    assert "--cpu-bind" in found.command(["a:1"], {})
+    assert "--cpu-bind" not in found.command(["a:1"], {}, ["--cpu-bind=list:1-8"])
+    assert require_allocation(f"{tmp_path}/env/mpiexec", environ).launcher == "mpirun"
+
+
+def test_open_mpi_keeps_a_remote_shell_that_the_user_has_chosen(install: Install) -> None:
+    site, path = Allocation("LSF", ["a"], [1]), {"PATH": os.environ["PATH"]}
+
+    def added(environment: Environment, *given: str) -> Environment:
+        site.open_mpi_options(changed := dict(environment), given)
+        return dict(changed.items() - environment.items())
+
+    assert not added(path)
+    install("blaunch", "")
+    assert added(path)["PRTE_MCA_plm_ssh_agent"] == "blaunch"
+    assert not added(path | {"OMPI_MCA_plm_rsh_agent": "ssh"})
+    assert not added(path, "--prtemca", "plm_ssh_agent", "ssh")
+
+
+@pytest.mark.parametrize(
+    ("version", "option", "line"),
+    [("", "--hostfile", "{}"), ("Open MPI", "--hostfile", "{} slots=12"), ("Hydra", "-f", "{}")],
+)
+def test_all_nodes_of_aurora_fit_into_a_command(version: str, option: str, line: str) -> None:
+    names = [
+        f"x{n // 16:04}c{n % 8}s{n % 16}b0n0.hsn.cm.machine.lab.invalid" for n in range(10_624)
+    ]
+    site = Allocation("PBS", names, [12] * len(names), launcher="mpirun" if version else "pals")
+    mpirun = Mpirun(Path("mpiexec"), mpi_family(version) or "openmpi", version, "PATH")
+    hosts, size = site.place(None, None, None), 12 * len(names)
+    request = Request(
+        __file__, ranks=size, hosts=hosts, allocation=replace(site, program="mpiexec")
+    )
+    job = plan_job(request, mpirun if version else None, {})
+    with with_host_file(job.command) as command:
+        subprocess.run(["/bin/sh", "-c", ":", *command], env=job.environment, check=True)
+        listed = Path(command[command.index(option) + 1]).read_text()
+    assert listed.splitlines() == [line.format(name) for name in names]
+    rank = {**job.environment, **hydra(size - 1, size, 11, 12)}
+    found = framework_variables(find_place(rank), rank)
+    assert (found["MASTER_ADDR"], found["GROUP_RANK"]) == (names[0], "10623")
+
+
+@pytest.mark.parametrize(
+    ("threads", "ncpus", "given", "expected"),
+    [
+        ("64", "64", {}, "16"),
+        ("4", "4", {}, "4"),  # ompthreads=4
+        ("32", "64", {}, "32"),
+        ("64", "64", {"OMP_NUM_THREADS": "64"}, "64"),
+    ],
+)
+def test_ranks_share_the_threads_that_pbs_has_set(
+    monkeypatch: pytest.MonkeyPatch, threads: str, ncpus: str, given: Environment, expected: str
+) -> None:
+    monkeypatch.setattr("hpc_dl.launch.processes.cores", lambda: 64)
+    environ = {"PBS_JOBID": "7", "OMP_NUM_THREADS": threads, "NCPUS": ncpus}
+    for ranks, hosts in ((4, []), (8, ["a:4", "b:4"])):
+        request = Request(__file__, ranks=ranks, hosts=hosts, environment=given)
+        assert plan_job(request, None, environ).environment["OMP_NUM_THREADS"] == expected
+
+
 def test_lsf(install: Install) -> None:
     environ = {"LSB_MCPU_HOSTS": "launch 1 a 42 b 42 "}
     assert find(environ).place(None, None, None) == ["launch:1", "a:42", "b:42"]
@@ -216,10 +293,14 @@ def test_labels_become_prefixes(tmp_path: Path, launcher: str, label: bytes) -> 
         ("srun", "srun: error: n2: task 1: Exited with exit code 7", 7),
         ("flux", "python: task rank 1 on host n2 failed (Killed) and exit-on-error is set", 137),
         ("flux", "python: task rank 1 on host n2 failed (Exit 7) and exit-on-error is set", 7),
+        ("pals", "n2.site: rank 1 died from signal 9\nn1.site: rank 0 died from signal 15", 137),
+        ("pals", "n2.site: rank 1 died from signal 11 and dumped core", 139),
+        ("pals", "n2.site: rank 1 exited with code 7", 7),
     ],
 )
 def test_a_lost_rank_is_named(tmp_path: Path, launcher: str, line: str, code: int) -> None:
-    peer = b"0: " + REPORT_PREFIX + encode(ExitReport(1, "connection closed"))
+    label = b"n1.site 0: " if launcher == "pals" else b"0: "
+    peer = label + REPORT_PREFIX + encode(ExitReport(1, "connection closed"))
     found, message, _ = replay(tmp_path, launcher, peer + line.encode() + b"\n", 143)
     assert found == code
     assert message.startswith("rank 1 failed")
