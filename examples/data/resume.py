@@ -14,46 +14,55 @@ import hpc_dl.torch as hvd
 from hpc_dl.checkpoint import Checkpointer
 from hpc_dl.data import ShardedSampler, digits
 
-parser = argparse.ArgumentParser()
-parser.add_argument("--folder", default="checkpoints", help="a directory that all ranks can access")
-parser.add_argument("--stop-after", type=int, metavar="STEPS")
-options = parser.parse_args()
 
-hvd.init()
-device = hvd.device()  # this rank's GPU, or the CPU
-torch.manual_seed(0)
-train = digits().train
-numbers = torch.arange(len(train))
-data = TensorDataset(torch.from_numpy(train.images), torch.from_numpy(train.labels), numbers)
-# 30 = 15 x 2 = 10 x 3: a step has the same images on 2 and on 3 ranks.
-sampler = ShardedSampler(
-    len(data), hvd.rank(), hvd.size(), batch_size=30 // hvd.size(), remainder="drop"
-)
-loader = DataLoader(data, batch_sampler=sampler.batches, num_workers=1)
+def main() -> None:
+    parser = argparse.ArgumentParser()
+    parser.add_argument(
+        "--folder", default="checkpoints", help="a directory that all ranks can access"
+    )
+    parser.add_argument("--stop-after", type=int, metavar="STEPS")
+    options = parser.parse_args()
 
-model = torch.nn.Sequential(torch.nn.Flatten(), torch.nn.Linear(64, 10))
-model.register_buffer("trained_on", torch.zeros(len(data)))  # how often each image was used
-model.to(device)
-optimizer = hvd.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1))
-hvd.broadcast_parameters(model.state_dict())
+    hvd.init()
+    device = hvd.device()  # this rank's GPU, or the CPU
+    torch.manual_seed(0)
+    train = digits().train
+    numbers = torch.arange(len(train))
+    data = TensorDataset(torch.from_numpy(train.images), torch.from_numpy(train.labels), numbers)
+    # 30 = 15 x 2 = 10 x 3: a step has the same images on 2 and on 3 ranks.
+    sampler = ShardedSampler(
+        len(data), hvd.rank(), hvd.size(), batch_size=30 // hvd.size(), remainder="drop"
+    )
+    loader = DataLoader(data, batch_sampler=sampler.batches, num_workers=1)
 
-checkpoint = Checkpointer(options.folder)
-with checkpoint.track(model=model, optimizer=optimizer, sampler=sampler):
-    first = step = checkpoint.restore() or 0
-    while sampler.epoch < 1 and step != options.stop_after:
-        for batch in sampler.count(loader):
-            images, labels, chosen = (x.to(device) for x in batch)
-            optimizer.zero_grad()
-            cross_entropy(model(images), labels).backward()
-            optimizer.step()
-            model.trained_on[hvd.allgather(chosen)] += 1
-            step += 1
-            checkpoint.step(step)
-            if step == options.stop_after:
-                break
-    checkpoint.save(step)  # Closing does not save.
+    model = torch.nn.Sequential(torch.nn.Flatten(), torch.nn.Linear(64, 10))
+    model.register_buffer("trained_on", torch.zeros(len(data)))  # how often each image was used
+    model.to(device)
+    optimizer = hvd.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1))
+    hvd.broadcast_parameters(model.state_dict())
 
-if hvd.rank() == 0:
-    print(f"steps {first + 1} to {step} on {hvd.size()} ranks")
-    once, again = int((model.trained_on == 1).sum()), int((model.trained_on > 1).sum())
-    print(f"{once} of {len(data)} images once, {again} more often")
+    checkpoint = Checkpointer(options.folder)
+    with checkpoint.track(model=model, optimizer=optimizer, sampler=sampler):
+        first = step = checkpoint.restore() or 0
+        while sampler.epoch < 1 and step != options.stop_after:
+            for batch in sampler.count(loader):
+                images, labels, chosen = (x.to(device) for x in batch)
+                optimizer.zero_grad()
+                cross_entropy(model(images), labels).backward()
+                optimizer.step()
+                model.trained_on[hvd.allgather(chosen)] += 1
+                step += 1
+                checkpoint.step(step)
+                if step == options.stop_after:
+                    break
+        checkpoint.save(step)  # Closing does not save.
+
+    if hvd.rank() == 0:
+        print(f"steps {first + 1} to {step} on {hvd.size()} ranks")
+        once, again = int((model.trained_on == 1).sum()), int((model.trained_on > 1).sum())
+        print(f"{once} of {len(data)} images once, {again} more often")
+
+
+# From Python 3.14 on, the loader's workers import this script.
+if __name__ == "__main__":
+    main()
