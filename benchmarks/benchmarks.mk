@@ -45,6 +45,9 @@ bench-checkpoint: .venv/stamp-all  ## training stall and write time of a checkpo
 bench-elastic: horovod  ## goodput under rank failures, against restarts and Horovod
 	$(PYTHON) benchmarks/elastic.py --picture docs/pictures/elastic.png
 
+bench-stopping: .venv/stamp-all  ## steps lost when Slurm stops a job, against sbatch with torchrun (root)
+	$(PYTHON) benchmarks/stopping.py
+
 bench-compress: .venv/stamp-all  ## throughput of the compression kernels
 	$(PYTHON) benchmarks/compress.py
 	$(PYTHON) benchmarks/compress.py --wire

@@ -11,8 +11,8 @@ from enum import IntEnum
 from types import FrameType, TracebackType
 from typing import Any, NoReturn, Self
 
-from hpc_dl.core import stop_requests
-from hpc_dl.core.launcher_env import SAVE_SIGNAL, find_launcher
+from hpc_dl.core import retries, stop_requests
+from hpc_dl.core.launcher_env import SAVE_SIGNAL, find_launcher, scheduled_job
 from hpc_dl.errors import Interrupted
 
 log = logging.getLogger("hpc_dl.checkpoint")
@@ -52,9 +52,12 @@ class StopWatcher:
     """A context manager that records stop signals instead of letting them kill the process.
 
     The first signal of each kind is only recorded; a second one has its usual effect. Ignored
-    signals stay ignored. In forked processes, such as data loader workers, SIGTERM has its usual
-    effect. Other signals reach them only through the process group (Ctrl-C), and leave them running
-    until this process has saved.
+    signals stay ignored. In a Slurm job, SIGTERM and SIGUSR1 never have their usual effect, because
+    Slurm, srun and torchrun each send a copy, and Slurm kills the job in the end.
+
+    In forked processes, such as data loader workers, SIGTERM has its usual effect, unless
+    `protect_children` applies. Other signals reach them only through the process group (Ctrl-C),
+    and leave them running until this process has saved.
 
     Args:
         deadline: The job's time limit as a Unix time, or None.
@@ -67,17 +70,24 @@ class StopWatcher:
         self._first_received: dict[int, float] = {}
         self._previous_handlers: dict[int, Any] = {}
         self._process = 0
+        self._is_in_slurm = bool(scheduled_job()[0])
         self._save_requested = False
         self._postponed_until = -math.inf
 
     def __enter__(self) -> Self:
         self._process = os.getpid()
+        retries.time_left = self._time_left
+        stop_requests.forget_final_save()
         if threading.current_thread() is not threading.main_thread():
             log.warning(
                 "signals will not stop this run gracefully, because only the main thread can "
                 "handle them; create the Checkpointer on the main thread"
             )
             return self
+        if self._is_in_slurm:
+            from hpc_dl.core.children.patches import protect_children
+
+            protect_children()
         for number in SIGNALS:
             previous = signal.getsignal(number)
             if stop_requests.is_ignored_by_user(number):
@@ -113,6 +123,8 @@ class StopWatcher:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
+        if retries.time_left == self._time_left:
+            retries.time_left = None
         if isinstance(error, Interrupted):
             return  # A duplicate signal would otherwise kill the process while it exits.
         for number in list(self._previous_handlers):
@@ -162,6 +174,10 @@ class StopWatcher:
                 signal.signal(number, signal.SIG_IGN)
         self._previous_handlers.clear()
 
+    def _time_left(self) -> float:
+        """Return the seconds that a file operation may wait, so that the job exits cleanly."""
+        return math.inf if self.deadline is None else self.deadline - self._now() - SHUTDOWN_SECONDS
+
     def _handle(self, number: int, _frame: FrameType | None) -> None:
         if number == SAVE_SIGNAL:
             self._save_requested = True
@@ -171,7 +187,8 @@ class StopWatcher:
         now = self._now()
         first = self._first_received.setdefault(number, now)
         own = os.getpid() == self._process
-        if now - first < SAME_SIGNAL_SECONDS and (own or number != signal.SIGTERM):
+        is_slurms = self._is_in_slurm and number in (signal.SIGTERM, signal.SIGUSR1)
+        if (is_slurms or now - first < SAME_SIGNAL_SECONDS) and (own or number != signal.SIGTERM):
             if own and self._reason is None:
                 self._reason = Reason(number)
             return

@@ -1,5 +1,8 @@
 """Deliver a Slurm job's stop requests to a rank, and tell whether its script has received one.
 
+The supervisor writes each request to a file, and every rank then sends SIGUSR1 to itself. Slurm
+would send it to all of the rank's children as well, which die of it.
+
 A script that exits with code 0 has finished if it never saw a request, and was stopped if one of
 its own handlers did. Its handlers come and go, so the signals are observed through Python's wakeup
 descriptor instead.
@@ -7,22 +10,34 @@ descriptor instead.
 
 import os
 import signal
+import socket
 import time
+import zlib
 from contextlib import suppress
 from pathlib import Path
 from types import FrameType
 
+from hpc_dl.core.processes import has_handler, peer_of
+
 #: Seconds between two reads of the request file in a small job, and the reads per second of all
-#: ranks of a large one.
-POLL_INTERVAL, READS_PER_SECOND = 2.0, 250
-#: Seconds that Slurm's own signal gets to arrive, before the rank signals itself.
+#: nodes of a large one.
+POLL_INTERVAL, READS_PER_SECOND = 1.0, 250
+#: Seconds for the last rank to learn of a request, once its node has read the file.
+WAKE_SECONDS = 1.0
+#: Names the file. The job script sets it for the steps that it does not signal.
+STOP_FILE = "HPC_DL_STOP_FILE"
+#: Seconds that the signal gets to arrive in other steps, before the rank signals itself.
 SIGNAL_TIMEOUT = 5.0
 #: Set for the programs of a submitted shell script, which inherit an ignored SIGUSR1 so that the
 #: request to save does not kill those without a handler.
 SHELL_IGNORES = "HPC_DL_SHELL_IGNORES_USR1"
+#: The directory in which these programs tell the supervisor that they have saved.
+SHELL_MARKS = "HPC_DL_SHELL_MARKS"
 
 #: Signals that a handler of this package has received in place of the script.
 intercepted: set[int] = set()
+#: Whether this process has signaled itself, so that its children have received nothing.
+has_signaled_itself = False
 _has_saved_and_stopped = False
 
 
@@ -59,6 +74,33 @@ def note_final_save() -> None:
     """Note that this rank has stopped on request, even if the script catches `Interrupted`."""
     global _has_saved_and_stopped
     _has_saved_and_stopped = True
+    if (mark := _saved_mark()) is not None:
+        with suppress(OSError):
+            mark.touch()
+
+
+def forget_final_save() -> None:
+    """Note that training goes on, as when a shell script starts a stopped program again."""
+    if (mark := _saved_mark()) is not None:
+        with suppress(OSError):
+            mark.unlink()
+
+
+def _saved_mark() -> Path | None:
+    """Return the file that stands in for exit code 75, which torchrun or a shell may replace."""
+    is_first = os.environ.get("LOCAL_RANK", os.environ.get("SLURM_LOCALID", "0")) == "0"
+    return (
+        Path(os.environ[SHELL_MARKS], "saved") if is_first and SHELL_MARKS in os.environ else None
+    )
+
+
+def _is_closed(link: socket.socket) -> bool:
+    """Return whether the peer of a silent socket closes it before the timeout."""
+    try:
+        link.recv(1)
+    except TimeoutError:
+        return False
+    return True
 
 
 class StopRequests:
@@ -68,29 +110,69 @@ class StopRequests:
 
     Args:
         path: The file. Each of its lines is a signal that the supervisor has received, and when.
-        size: The number of ranks that read it.
+        nodes: The number of nodes that read it.
     """
 
-    def __init__(self, path: Path, size: int) -> None:
-        self._path, self._interval = path, max(POLL_INTERVAL, size / READS_PER_SECOND)
+    def __init__(self, path: Path, nodes: int) -> None:
+        self._path, self._interval = path, max(POLL_INTERVAL, nodes / READS_PER_SECOND)
+        self._margin = WAKE_SECONDS if STOP_FILE in os.environ else SIGNAL_TIMEOUT
+        job = os.environ.get("SLURM_JOB_ID", "")
+        self._address = f"\0hpc-dl-stop-{job}-{zlib.crc32(os.fsencode(path))}"
+        self._link: socket.socket | None = None
         self._received: set[int] = set()
         self._reader, self._writer = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         signal.set_wakeup_fd(self._writer, warn_on_full_buffer=False)
-        os.register_at_fork(after_in_child=self._stop_observing)
+        os.register_at_fork(after_in_child=self._leave)
 
     def deliver(self) -> None:
-        """Wait for a request, and send SIGUSR1 if a container runtime has swallowed Slurm's."""
-        # Spread the reads of a large job, without drawing from the script's generator.
-        time.sleep(self._interval * os.urandom(1)[0] / 256)
-        while not (requests := self._read_requests()):
-            self._read_signals()  # A script's timer signals would otherwise fill the pipe.
-            time.sleep(self._interval)
+        """Wait for a request, and send SIGUSR1 to this process, unless it has received one."""
+        global has_signaled_itself
+        while not (requests := self._wait()):
+            time.sleep(POLL_INTERVAL)
         # All ranks act at the same time, because a script's handler may call a collective.
-        delay = self._interval + SIGNAL_TIMEOUT
+        delay = self._interval + self._margin
         time.sleep(min(delay, max(0.0, min(requests.values()) + delay - time.time())))
-        is_handled = callable(signal.getsignal(signal.SIGUSR1))
-        if is_handled and signal.SIGUSR1 not in self._read_signals():
+        if has_handler(os.getpid(), signal.SIGUSR1) and signal.SIGUSR1 not in self._read_signals():
+            has_signaled_itself = True
             os.kill(os.getpid(), signal.SIGUSR1)
+
+    def _wait(self) -> dict[int, float]:
+        """Return the requests once there are any, or once the node's reader has exited.
+
+        The rank that holds the node's socket polls the file, and closes the socket to wake the
+        others. A rank that cannot use the socket polls by itself.
+        """
+        try:
+            with suppress(OSError):
+                link = self._link = socket.socket(socket.AF_UNIX)
+                link.settimeout(POLL_INTERVAL)
+                if link.connect_ex(self._address):
+                    link.bind(self._address)
+                    link.listen(1024)
+                else:
+                    peer_of(link)
+                    with suppress(ConnectionError):
+                        while not _is_closed(link):
+                            self._read_signals()
+                    return self._read_requests()
+            # Spread the reads of a large job, without drawing from the script's generator.
+            time.sleep(self._interval * os.urandom(1)[0] / 256)
+            while not (requests := self._read_requests()):
+                self._read_signals()  # A script's timer signals would otherwise fill the pipe.
+                time.sleep(self._interval)
+            return requests
+        finally:
+            self._close_link()
+
+    def _close_link(self) -> None:
+        if self._link is not None:
+            with suppress(OSError):  # The script has closed all descriptors.
+                self._link.close()
+
+    def _leave(self) -> None:
+        """In a forked child, let go of what belongs to the rank."""
+        self._stop_observing()
+        self._close_link()
 
     def has_reached_script(self) -> bool:
         """Return whether the script has received a request. Call it once, when the script ends."""

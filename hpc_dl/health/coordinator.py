@@ -268,7 +268,7 @@ class Coordinator:
         absent = [n for n in nodes if not n.answer and (n.has_left or self._is_silent(n))]
         for node in sorted(absent, key=lambda node: -node.heard):
             if missing > 0 and node.ranks:
-                ranks = [RankReport(rank, member, "finished") for rank, member in node.ranks]
+                ranks = [RankReport(rank, member, "exited") for rank, member in node.ranks]
                 reports.append(NodeReport(node.host, ranks, is_silent=not node.has_left))
                 missing -= len(ranks)
         return reports, max(0, missing)

@@ -9,7 +9,7 @@ from hpc_dl.core.text import ranges, shortened
 from hpc_dl.health.records import Hang, Kind
 
 Activity = Literal[
-    "waiting", "running", "gil", "stopped", "io", "loader", "stopped loader", "finished"
+    "waiting", "running", "gil", "stopped", "io", "loader", "stopped loader", "finished", "exited"
 ]
 Role = Literal["main thread", "child process", "other thread"]
 
@@ -125,12 +125,12 @@ def _blame_network(
 def _blame_ranks(ranks: Sequence[RankReport], duration: str) -> Hang:
     if not ranks:
         return Hang(f"no rank has made progress {duration}")
-    suspects = [rank for rank in ranks if rank.activity not in ("waiting", "finished")]
+    suspects = [rank for rank in ranks if rank.activity not in ("waiting", "finished", "exited")]
     if not suspects:
         waiting = [rank for rank in ranks if rank.activity == "waiting"]
         if len(waiting) == len(ranks):
             return _compare_collectives(ranks, duration)
-        suspects = [rank for rank in ranks if rank.activity == "finished"]
+        suspects = [rank for rank in ranks if rank.activity != "waiting"]
     # Ranks that wait for their GPU are in no collective either, so the rarest stack is the odd one.
     groups = _grouped(suspects, lambda rank: (rank.activity, rank.place))
     best = min(map(_suspicion, groups))
@@ -214,6 +214,8 @@ def _describe(group: Sequence[RankReport], duration: str) -> str:
     first, who = group[0], f"{_named(group, hosts=True)} {_verb(group, 'has', 'have')}"
     if first.activity == "finished":
         return f"{who} finished the script, and the job has made no progress {duration}"
+    if first.activity == "exited":
+        return f"{who} exited, and the job has made no progress {duration}"
     where = f"been at {first.place}" if first.place else "made no progress"
     return f"{who} {where} {duration}{_REMARKS.get(first.activity, '')}"
 

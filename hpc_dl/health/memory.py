@@ -25,11 +25,12 @@ MEMORY, OOM_KILL = Path("health", "memory.json"), Path("health", "out-of-memory.
 #: A node is near its limit above this fraction of it. It is also near it above the second fraction,
 #: if it is growing steadily and would reach the limit within this many seconds.
 NEAR, NEAR_IF_GROWING, FORECAST_SECONDS = 0.9, 0.6, 60.0
-#: Growth is steady if it continues over this many samples. A start-up grows in a few large steps.
-_STEADY_SAMPLES = 5
+#: Growth is steady if it shows in this many of the intervals between the latest samples. A start-up
+#: grows in a few large steps, and a leak pauses during a long step or on a busy machine.
+_STEADY_INTERVALS, _LATEST_SAMPLES = 4, 9
 #: The samples to keep of each process, and the fraction of the limit that counts as growth.
 _HISTORY, _LEAST_GROWTH = 256, 0.01
-#: The fraction of the time to spend on measuring processes, and the longest burst in seconds.
+#: The fraction of a core to spend on measuring processes, and the longest burst in seconds.
 _DUTY, _BURST = 0.01, 0.25
 #: Seconds that a killed process may take to release its memory.
 _EXIT_SECONDS = 10.0
@@ -111,12 +112,18 @@ class MemoryWatch:
     Args:
         root: The directory that contains ``proc`` and ``sys``.
         now: The clock.
+        cpu: The CPU time of this thread.
     """
 
-    def __init__(self, root: Path = ROOT, now: Callable[[], float] = time.monotonic) -> None:
-        self._root, self._now = root, now
+    def __init__(
+        self,
+        root: Path = ROOT,
+        now: Callable[[], float] = time.monotonic,
+        cpu: Callable[[], float] = time.thread_time,
+    ) -> None:
+        self._root, self._now, self._cpu = root, now, cpu
         self._processes: dict[int, _Process] = {}
-        self._usage: deque[tuple[float, int]] = deque(maxlen=_STEADY_SAMPLES)
+        self._usage: deque[tuple[float, int]] = deque(maxlen=_LATEST_SAMPLES)
         self._budget, self._budget_at = _BURST, now()
         self._kills: dict[Path, int] = {}
         """The last value of each rank's kill counter. Slurm gives each task its own cgroup."""
@@ -160,16 +167,16 @@ class MemoryWatch:
 
     def _measure(self) -> None:
         """Measure as many processes as the time budget allows, those that waited longest first."""
-        start = self._now()
-        self._budget = min(_BURST, self._budget + _DUTY * (start - self._budget_at))
-        self._budget_at = start
+        now, start = self._now(), self._cpu()  # Waiting for a core costs the job nothing.
+        self._budget = min(_BURST, self._budget + _DUTY * (now - self._budget_at))
+        self._budget_at = now
         waiting = self._processes.items()
         for pid, process in sorted(waiting, key=lambda x: x[1].samples[-1][0] if x[1].size else 0):
-            if self._now() - start >= self._budget:
+            if self._cpu() - start >= self._budget:
                 break
             if size := memory_usage.process_memory(pid, self._root):
                 process.add(self._now(), size)
-        self._budget -= self._now() - start
+        self._budget -= self._cpu() - start
 
     def _closest_limit(self) -> Limit:
         limits = list(memory_usage.kernel_limits(self._root))
@@ -180,11 +187,11 @@ class MemoryWatch:
 
     def _is_near(self, limit: Limit) -> bool:
         self._usage.append((self._now(), limit.used))
-        if limit.used < NEAR_IF_GROWING * limit.total or len(self._usage) < _STEADY_SAMPLES:
+        if limit.used < NEAR_IF_GROWING * limit.total or len(self._usage) <= _STEADY_INTERVALS:
             return limit.used >= NEAR * limit.total
         pairs = pairwise(self._usage)
-        slowest = min((b - a) / max(1e-3, end - start) for (start, a), (end, b) in pairs)
-        reaches = limit.used + slowest * FORECAST_SECONDS >= limit.total
+        rates = sorted((b - a) / max(1e-3, end - start) for (start, a), (end, b) in pairs)
+        reaches = limit.used + rates[-_STEADY_INTERVALS] * FORECAST_SECONDS >= limit.total
         return reaches or limit.used >= NEAR * limit.total
 
     def _request_save(self, node: Any, limit: Limit) -> None:

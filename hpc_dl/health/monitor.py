@@ -372,7 +372,9 @@ class NodeMonitor:
         reports, stacks, fallback = survey(subjects)
         for subject in subjects:
             os.close(subject.dump)
-        reports += [RankReport(r.rank, r.member, "finished") for r in counted if r not in ranks]
+        for r in counted:
+            if r not in ranks:
+                reports.append(RankReport(r.rank, r.member, "finished" if r.finished else "exited"))
         return {
             "ranks": reports,
             "stacks": stacks,

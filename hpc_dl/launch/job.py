@@ -9,6 +9,7 @@ import os
 import signal
 import stat
 import subprocess
+import termios
 import time
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -251,6 +252,7 @@ class _JobRun:
         stdin = subprocess.DEVNULL if protocol.STDIN in environment else None
         with (
             _collected_signals() as signals,
+            _restored_terminal(),
             own_shared_memory(environment),
             started_launcher(self._job.command, environment, stdin, subprocess.STDOUT) as mpirun,
         ):
@@ -466,10 +468,30 @@ def _find_stdin() -> str | None:
         mode = os.fstat(0).st_mode
     except OSError:
         return os.devnull
-    if stat.S_ISCHR(mode):  # A background job that reads from a terminal would be stopped.
-        return os.devnull
+    if stat.S_ISCHR(mode):  # A background job would take the input that is meant for the shell.
+        return path if _owns_terminal() else os.devnull
     is_at_start = stat.S_ISFIFO(mode) or (stat.S_ISREG(mode) and not os.lseek(0, 0, os.SEEK_CUR))
     return path if is_at_start and os.access(path, os.R_OK) else None
+
+
+def _owns_terminal() -> bool:
+    """Return whether stdin is a terminal on which this process runs in the foreground."""
+    try:
+        return os.tcgetpgrp(0) == os.getpgrp()
+    except OSError:
+        return False
+
+
+@contextlib.contextmanager
+def _restored_terminal() -> Iterator[None]:
+    """Restore the terminal's modes afterwards. A rank that is killed in pdb leaves the echo off."""
+    modes = termios.tcgetattr(0) if _owns_terminal() else None
+    try:
+        yield
+    finally:
+        if modes is not None and _owns_terminal():
+            with contextlib.suppress(termios.error):
+                termios.tcsetattr(0, termios.TCSANOW, modes)
 
 
 @contextlib.contextmanager

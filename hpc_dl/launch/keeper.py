@@ -11,6 +11,7 @@ import os
 import signal
 import socket
 import sys
+import time
 from contextlib import suppress
 
 #: Tells the worker that it has a keeper, and the descriptor of their connection to the launcher.
@@ -22,10 +23,13 @@ PEER_FAILED = signal.SIGALRM
 
 _SOCKET, _SAVE_SIGNAL = "HPC_DL_LAUNCH_SOCKET", signal.SIGURG
 _ENDING = {signal.SIGTERM, signal.SIGINT, signal.SIGHUP}
-_FORWARDED = _ENDING | {signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2, signal.SIGABRT}
+#: These are for the rank alone, because they would kill its children.
+_REQUESTS = {signal.SIGUSR1, signal.SIGUSR2}
+_FORWARDED = _ENDING | _REQUESTS | {signal.SIGQUIT, signal.SIGABRT}
 _AWAITED = _FORWARDED | {signal.SIGCHLD, PEER_FAILED}
 #: Seconds for a rank with a Checkpointer to notice a failed peer, and to begin its own shutdown.
 _CHECKPOINTER_TIMEOUT = 2.0
+_POLL_INTERVAL = 0.25
 #: Unlike ``python -m``, this imports nothing while the working directory is on the path.
 _WORKER = (
     "import sys; del sys.path[:not sys.flags.safe_path]; "
@@ -77,22 +81,26 @@ def main(arguments: list[str]) -> None:
 
 def _wait(worker: int, is_script: bool) -> tuple[int, bool]:
     """Forward signals to the worker. Return its exit status, and whether mpirun has ended it."""
-    is_aborted = is_terminated = False
+    is_aborted, deadline = False, None
     while True:
-        if is_terminated:
-            received = signal.sigtimedwait(_AWAITED, _CHECKPOINTER_TIMEOUT)
-        else:
+        if deadline is None:
             received = signal.sigwaitinfo(_AWAITED)
+        else:
+            received = signal.sigtimedwait(_AWAITED, _POLL_INTERVAL)
         pid, status = os.waitpid(worker, os.WNOHANG)
         if pid:
             return os.waitstatus_to_exitcode(status), is_aborted
+        # A Checkpointer handles SIGTERM, but cannot save without the failed rank.
+        is_due = deadline is not None and time.monotonic() > deadline
+        if is_due and is_script and handles(worker, _SAVE_SIGNAL):
+            os.kill(worker, signal.SIGKILL)
         if received is None:
-            # A Checkpointer handles SIGTERM, but cannot save without the failed rank.
-            if is_script and handles(worker, _SAVE_SIGNAL):
-                os.kill(worker, signal.SIGKILL)
-        elif received.si_signo == PEER_FAILED and not is_terminated:
-            is_terminated = True
+            continue
+        if received.si_signo == PEER_FAILED and deadline is None:  # The launcher repeats it.
+            deadline = time.monotonic() + _CHECKPOINTER_TIMEOUT
             os.kill(worker, signal.SIGTERM)
+        elif received.si_signo in _REQUESTS:
+            os.kill(worker, received.si_signo)
         elif received.si_signo in _FORWARDED:
             is_aborted |= received.si_signo in _ENDING
             with suppress(ProcessLookupError):  # The script has moved to another process group.

@@ -41,17 +41,20 @@ class RankRecord:
         self._path, self._marks = path, path.with_name("ranks")
         # A fault-tolerant job may survive this rank, and its launcher knows each rank's exit code.
         self._is_dispensable = ROSTER in environ
-        self._requests = StopRequests(self._marks / "stop", int(environ.get("SLURM_NTASKS") or 1))
+        self._requests = watch_requests(path, environ)
         self._place: RankPlacement | None = None
         defer_signal(signal.SIGUSR1)
 
     def begin(self, place: RankPlacement) -> None:
         """Note that the script is about to run, and start to watch for stop requests."""
+        from hpc_dl.core.children.patches import protect_children
+
         self._place = place
         # srun's exit code is reliable, so a script may also finish with os._exit(0).
         by_srun = "srun" in place.launcher and "MPI_LOCALRANKID" not in os.environ
         if place.rank == 0 and by_srun and not self._is_dispensable:
             self._mark("srun")
+        protect_children()
         start_hidden(self._requests.deliver)
 
     def end(self, report: ExitReport, speaks_for_job: bool) -> None:
@@ -85,6 +88,12 @@ class RankRecord:
     def _mark(self, name: str) -> None:
         with suppress(OSError):  # The supervisor of an earlier release creates no such directory.
             (self._marks / name).touch()
+
+
+def watch_requests(path: Path, environ: Mapping[str, str]) -> StopRequests:
+    """Return the stop requests of the job whose outcome file is ``path``."""
+    nodes = int(environ.get("SLURM_JOB_NUM_NODES") or 1)
+    return StopRequests(path.with_name("ranks") / "stop", nodes)
 
 
 def take_path(environ: MutableMapping[str, str]) -> Path | None:

@@ -29,7 +29,7 @@ MESSAGE_PREFIX = b"hpc-dl launch: "
 IGNORED_PREFIX = b"\x1ehpc-dl goes on without "
 #: The pseudo-terminal that rank 0 writes to, if the user's stdout is a terminal.
 TERMINAL = "HPC_DL_LAUNCH_TERMINAL"
-#: The file that rank 0 opens as its stdin.
+#: The file that rank 0 opens as its stdin. If it is a terminal, all ranks do.
 STDIN = "HPC_DL_LAUNCH_STDIN"
 #: Set if stdout and stderr go to the same file, so that their order is kept.
 MERGED = "HPC_DL_LAUNCH_MERGED"

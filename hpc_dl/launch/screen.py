@@ -22,6 +22,7 @@ from dataclasses import dataclass
 from types import FrameType
 from typing import BinaryIO
 
+from hpc_dl.core.retries import is_transient
 from hpc_dl.core.text import ranges
 
 #: A line is broken after this many bytes without a newline.
@@ -97,7 +98,7 @@ class Screen:
         """Write as much buffered output as the readers accept without blocking.
 
         Raises:
-            OSError: A reader has closed its end, or the disk is full.
+            OSError: A reader has closed its end.
         """
         self._write_repeats(time.monotonic())
         self._out.write_buffered()
@@ -115,6 +116,8 @@ class Screen:
         discarded = self._out.close(timeout)
         if discarded:
             note = f"hpc-dl launch: nobody read the last {discarded} bytes of the output\n"
+            if (error := self._out.disk_error) is not None:
+                note = f"hpc-dl launch: {discarded} bytes of output are lost: {error.strerror}\n"
             self._err.write(note.encode())
         self._err.close(timeout)
 
@@ -269,6 +272,9 @@ class NonBlockingWriter:
     an option either: the kernel would signal the launcher's death to mpirun once per thread, and on
     a second SIGTERM mpirun exits without terminating its ranks.
 
+    A log on a full or failing disk must not stop training. Its output is kept until the disk takes
+    it again, and what exceeds `BUFFER_LIMIT` is left out.
+
     Args:
         stream: The destination. A stream without a file descriptor is written immediately.
     """
@@ -280,8 +286,11 @@ class NonBlockingWriter:
             self._descriptor = stream.fileno()
             stream.flush()
         self._buffer = bytearray()
+        #: The error of the last write, if the disk has failed it.
+        self.disk_error: OSError | None = None
+        self._is_terminal = self._descriptor >= 0 and os.isatty(self._descriptor)
         # A pipe or terminal that polls as writable takes this many bytes without blocking.
-        self._chunk = 256 if self._descriptor >= 0 and os.isatty(self._descriptor) else 4096
+        self._chunk = 256 if self._is_terminal else 4096
         self._poll = select.poll()
         if self._descriptor >= 0:
             self._poll.register(self._descriptor, select.POLLOUT)
@@ -294,7 +303,7 @@ class NonBlockingWriter:
     @property
     def blocked(self) -> int | None:
         """The descriptor that the buffer waits for; None if the buffer is empty."""
-        return self._descriptor if self._buffer else None
+        return self._descriptor if self._buffer and self.disk_error is None else None
 
     def write(self, data: bytes) -> None:
         """Buffer data; `write_buffered` and `close` write it."""
@@ -311,7 +320,7 @@ class NonBlockingWriter:
             timeout: Seconds to wait whenever the reader stalls. A negative value waits forever.
 
         Raises:
-            OSError: The reader has closed its end, or the disk is full.
+            OSError: The reader has closed its end.
         """
         done = 0
         try:
@@ -319,8 +328,16 @@ class NonBlockingWriter:
                 with contextlib.suppress(BlockingIOError):  # another process has filled the pipe
                     chunk = self._buffer[done : done + self._chunk]
                     done += os.write(self._descriptor, chunk)
+                    self.disk_error = None
+        except OSError as error:
+            if not is_transient(error) or self._is_terminal:  # A terminal has hung up.
+                raise
+            self.disk_error = error
         finally:
             del self._buffer[:done]
+        if self.disk_error is not None and self.full:
+            note = f"\nhpc-dl launch: output is missing here: {self.disk_error.strerror}\n"
+            self._buffer[: -BUFFER_LIMIT // 2] = note.encode()
 
     def close(self, timeout: float | None) -> int:
         """Flush the buffer.

@@ -1,7 +1,8 @@
 """Run a submitted shell script: ``python -m hpc_dl.launch.shell [--forward] SCRIPT ARGS...``.
 
 It runs under the worker for each rank, or by itself for each node or for the whole job. With
-``--forward``, the script and its programs get SIGUSR1, the request to save and exit.
+``--forward``, those of the script's programs that handle SIGUSR1 get it as the request to save and
+exit; see `hpc_dl.launch.slurm.stop_relay`.
 """
 
 import os
@@ -11,12 +12,15 @@ import subprocess
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
+from pathlib import Path
 from shlex import quote
 from types import FrameType
 
-from hpc_dl.core.processes import descendants
-from hpc_dl.core.stop_requests import SHELL_IGNORES, defer_signal
-from hpc_dl.launch import keeper, outcome, snapshot_reader
+from hpc_dl.core import stop_requests
+from hpc_dl.core.stop_requests import SHELL_IGNORES, SHELL_MARKS, STOP_FILE, defer_signal
+from hpc_dl.health.threads import start_hidden
+from hpc_dl.launch import outcome, snapshot_reader
+from hpc_dl.launch.slurm.stop_relay import relay
 
 #: Programs inherit the ignored SIGUSR1, so that it reaches only those with a handler. With a trap
 #: for SIGTERM, bash waits for a program that is still saving. The script may replace both.
@@ -35,20 +39,20 @@ def main(arguments: Sequence[str]) -> int:
         # Scripts find their directory through BASH_SOURCE, which cannot be assigned.
         text = f'HPC_DL_SOURCE=("$0"); eval "$(sed s/BASH_SOURCE/HPC_DL_SOURCE/g {quote(copy)})"'
     child: subprocess.Popen[bytes] | None = None
-    is_stopping = False
+    is_stopping = is_delivered = False
+    marks = Path(os.environ[STOP_FILE]).parent if STOP_FILE in os.environ else None
+    if marks is not None:
+        os.environ[SHELL_MARKS] = str(marks)
     # Slurm signals all processes of its tasks. A second signal would run their handlers twice.
     is_task = "SLURM_STEP_ID" in os.environ and os.environ.get("SLURM_TASK_PID") == str(os.getpid())
-    relays = forwards and not is_task
+    own_group = forwards and not is_task  # A launcher may signal the group of this process.
 
     def note(number: int, frame: FrameType | None) -> None:
-        nonlocal is_stopping
+        nonlocal is_stopping, is_delivered
         is_stopping = True
-        # Slurm sends SIGTERM to all processes.
-        if relays and number == signal.SIGUSR1 and child is not None:
-            if "SLURM_STEP_ID" not in os.environ:  # In a step, it does so with this signal too.
-                _signal_other_groups(child.pid, number)
-            with suppress(OSError):
-                os.killpg(child.pid, number)
+        is_for_this_process = stop_requests.has_signaled_itself or not is_task
+        if number == signal.SIGUSR1 and child is not None and is_for_this_process:
+            is_delivered |= relay(child.pid)
 
     signal.signal(signal.SIGTERM, note)
     if forwards:
@@ -63,28 +67,19 @@ def main(arguments: Sequence[str]) -> int:
     name = script if os.sep in script else f"./{script}"  # `source` would search PATH.
     command = ["bash", *_shell_options(script), "-c", _TRAPS + text, name, *rest]
     # The launcher's descriptors, such as PMI_FD, must reach the programs.
-    child = subprocess.Popen(command, close_fds=False, process_group=0 if relays else None)
+    child = subprocess.Popen(command, close_fds=False, process_group=0 if own_group else None)
+    if forwards and path is not None and marks is not None:
+        start_hidden(outcome.watch_requests(path, os.environ).deliver)
     code = child.wait()
     code = code if code >= 0 else 128 - code
+    if is_delivered and marks is not None:  # torchrun turns any exit code of its ranks into 1.
+        with suppress(OSError):
+            (marks / "stopped").touch()
     if code:
         outcome.record_failure(code, path)
     elif is_first:
         outcome.write("stopped" if is_stopping else "finished", path)
     return code
-
-
-def _signal_other_groups(shell: int, number: int) -> None:
-    """Signal the programs that have left the shell's process group, as torchrun's ranks do.
-
-    The children of a program with a handler are left to it: mpirun, for one, forwards the signal.
-    """
-    covered: set[int] = set()
-    for process in descendants(shell):
-        with suppress(OSError):  # It has exited.
-            if process not in covered and keeper.handles(process, number):
-                covered.update(descendants(process))
-                if os.getpgid(process) != shell:
-                    os.kill(process, number)
 
 
 def _shell_options(script: str) -> list[str]:

@@ -345,9 +345,10 @@ def _connect_to_launcher(
         os.close(screen)
     if environ.get(protocol.MERGED):
         os.dup2(1, 2)
-    if rank == 0 and protocol.STDIN in environ:
-        with contextlib.suppress(OSError):  # A container may hide the launcher's /proc.
-            source = os.open(environ[protocol.STDIN], os.O_RDONLY | os.O_NONBLOCK)
+    with contextlib.suppress(KeyError, OSError):  # A container may hide the launcher's /proc.
+        # Any rank may read from a terminal, as under torchrun, so that it can enter a debugger.
+        if rank == 0 or stat.S_ISCHR(os.stat(environ[protocol.STDIN]).st_mode):
+            source = os.open(environ[protocol.STDIN], os.O_RDONLY | os.O_NONBLOCK | os.O_NOCTTY)
             os.set_blocking(source, True)
             os.dup2(source, 0)
             os.close(source)

@@ -42,7 +42,7 @@ case "$1" in -IS) shift; exec {shlex.quote(sys.executable)} -IS "$BIN/start.py" 
 START = """
 import os, sys
 from pathlib import Path
-names = {"__name__": "supervisor"}
+names = {"__name__": "supervisor", "__file__": sys.argv[1]}
 exec(Path(sys.argv[1]).read_text(), names)
 silent = Path(os.environ["BIN"], "silent").read_text().split()
 names["answers_at"] = lambda address, port: address not in silent

@@ -638,7 +638,7 @@ class Supervisor:
         while True:
             if started_before:
                 self.environ["HPC_DL_STARTED_BEFORE"] = "1"
-            decision = self.judge(self.run_script())
+            decision = self.judge(self.run_in_mirror())
             if decision.action == REQUEUE:
                 return self.requeue(decision.reason)
             if decision.action == END:
@@ -707,13 +707,35 @@ class Supervisor:
             **options,
         )
 
+    def run_in_mirror(self) -> Optional[int]:
+        """Call `run_script` while the keeper of the code snapshot, if any, provides its mirror."""
+        program = os.path.join(os.path.dirname(__file__), "snapshot", "hpc_dl_mirror_keeper.py")
+        if not os.path.exists(program):
+            return self.run_script()
+        command = [sys.executable, "-IS", program, self.options.run]
+        keeper = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        answer = os.fsdecode(keeper.stdout.readline() if keeper.stdout else b"").rstrip("\n")
+        exit_code: Optional[int] = 1
+        if os.path.isabs(answer):
+            self.environ["HPC_DL_MIRROR"] = answer
+            exit_code = self.run_script()
+        else:
+            self.remove("outcome")
+            self.append("outcome", "end " + (answer or "the code snapshot cannot be read"))
+        # Ranks that are still saving need the mirror. The next start completes what is cut short.
+        with suppress(subprocess.TimeoutExpired):
+            keeper.communicate(
+                b"keep" if exit_code is None else b"", 20 if self.signalled else 3600
+            )
+        return exit_code
+
     def run_script(self) -> Optional[int]:
         """Run the job script, and return its exit code, or None if the time limit comes first."""
         self.remove("outcome", "failure", "error")
         shutil.rmtree(self.path("ranks"), ignore_errors=True)
         with suppress(OSError):
             os.mkdir(self.path("ranks"))
-        self.append("ranks/stop")
+        self.append("ranks/stop")  # While it is empty, the job script signals the ranks itself.
         self.evidence, self.log_offset = Evidence(self.options.run), file_size(LOG)
         script = self.start_script({})
         deadline = float("inf")
@@ -773,10 +795,10 @@ class Supervisor:
         self.rename_excluded_nodes()
         facts = self.gather_facts(exit_code)
         ending = self.ending = classify(facts)
+        says_saved = exit_code == os.EX_TEMPFAIL or facts.outcome == "saved"
         saved = (
             ending.state == FINISHED
-            or exit_code == os.EX_TEMPFAIL
-            or facts.outcome == "saved"
+            or (says_saved and not facts.from_scratch)
             or self.evidence.has_progress(modified(self.path("nodes")))
         )
         unsaved = 0 if saved else len(self.read("unsaved").splitlines()) + 1
@@ -812,7 +834,9 @@ class Supervisor:
     def gather_facts(self, exit_code: Optional[int]) -> Facts:
         """Collect what the ranks, the monitor, the log and Slurm know about the script's end."""
         outcome, marks = self.read("outcome").strip(), self.marks()
-        if outcome in ("", "finished") and "stopped" in marks:
+        if outcome in ("", "finished", "stopped") and "saved" in marks:
+            outcome = "saved"  # by a program of a shell script, which may exit with any code
+        elif outcome in ("", "finished") and "stopped" in marks:
             outcome = "stopped"
         elif not outcome and "srun" in marks:
             outcome = "started"

@@ -111,11 +111,12 @@ def test_open_mpi_prints_no_warning_if_the_script_starts_it(launch: Launch) -> N
     assert (sorted(done.out.splitlines()), done.err) == (["[0] fine", "[1] fine"], "")
 
 
-def on_a_terminal(*arguments: object) -> tuple[int, bytes]:
+def on_a_terminal(*arguments: object, typed: bytes = b"") -> tuple[int, bytes]:
     """Run a command on a pseudo terminal; return its exit code and what the screen received."""
     pid, screen = pty.fork()
     if pid == 0:
         os.execv(sys.executable, [*arguments])  # type: ignore[list-item]
+    os.write(screen, typed)
     seen, deadline = b"", time.monotonic() + TIMEOUT
     while time.monotonic() < deadline:
         try:
@@ -124,6 +125,14 @@ def on_a_terminal(*arguments: object) -> tuple[int, bytes]:
             break
     os.close(screen)
     return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]), seen
+
+
+@pytest.mark.parametrize("rank", [0, pytest.param(1, marks=pytest.mark.slow)])
+def test_a_rank_can_enter_the_debugger(write: Callable[[str], Path], rank: int) -> None:
+    script = write(f"if RANK == {rank}:\n    breakpoint()\nprint('done')")
+    code, seen = on_a_terminal(*command("-n", 2, script), typed=b"p 41000 + RANK\nc\n")
+    assert code == 0, seen
+    assert b"4100%d\r\n" % rank in seen.replace(b"41000 +", b"")
 
 
 def test_rank_0_has_the_terminal(write: Callable[[str], Path]) -> None:

@@ -62,6 +62,22 @@ def test_other_signals_are_forwarded(start: Start) -> None:
     assert job.returncode == 0
 
 
+def test_a_checkpointer_does_not_prolong_a_failed_job(
+    launch: Launch, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It handles SIGTERM and SIGURG, but cannot save without the failed rank."""
+    monkeypatch.setenv("HPC_DL_SHUTDOWN_TIMEOUT", "100000")
+    done = launch(
+        "import signal\n"
+        "for number in (signal.SIGTERM, signal.SIGURG): signal.signal(number, lambda *_: None)\n"
+        "ready()\n"
+        "while not os.path.exists(os.path.dirname(__file__) + '/ready.0'): time.sleep(0.05)\n"
+        "if RANK == 1: os.kill(os.getpid(), signal.SIGKILL)\n"
+        f"{WAIT_FOR_EVER}"
+    )
+    assert done.code == 128 + signal.SIGKILL, done.err
+
+
 def test_a_failure_on_sigterm_is_shown(start: Start) -> None:
     job = start(
         "import signal\n"

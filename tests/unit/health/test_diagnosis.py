@@ -82,6 +82,7 @@ def test_if_all_ranks_agree_nobody_is_blamed(everyone: tuple) -> None:
 
 def test_a_rank_that_has_finished_is_blamed_only_if_all_others_wait() -> None:
     assert diagnose(job(r0=("finished",)), 20).ranks == (0,)
+    assert "finished" not in diagnose(job(r0=("exited",)), 20).message
     assert diagnose(job(r0=("finished",), r4=("running", "a.py:1")), 20).ranks == (4,)
 
 

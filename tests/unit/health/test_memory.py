@@ -20,7 +20,7 @@ class Node:
     """A node with one rank and its loader worker, in a task of a job that is limited to 1000 MB."""
 
     def __init__(self, root: Path, version: int) -> None:
-        self.root, self._version, self.time = root, version, 0.0
+        self.root, self._version, self.time, self.cpu = root, version, 0.0, 0.0
         self.host, self.lines, self.signals = "n1", list[str](), list[tuple[int, int]]()
         self.ranks = [SimpleNamespace(rank=3, pid=RANK, samples={}, finished=False)]
         self.exited: list[SimpleNamespace] = []
@@ -35,7 +35,7 @@ class Node:
         self.write(f"{self._job}/task/memory.{name}", unlimited)
         self.use(0, 0)
         self.count_kills(4)
-        self.watch = MemoryWatch(root, lambda: self.time)
+        self.watch = MemoryWatch(root, lambda: self.time, lambda: self.cpu)
 
     def write(self, name: str, text: object) -> None:
         (self.root / name).parent.mkdir(parents=True, exist_ok=True)
@@ -153,6 +153,7 @@ def test_measuring_large_processes_takes_a_bounded_share_of_the_time(
     def measure(pid: int, root: Path) -> int:
         measured.append(pid)
         node.time += 0.5
+        node.cpu += 0.5
         return MB
 
     monkeypatch.setattr(memory_usage, "process_memory", measure)
@@ -171,3 +172,25 @@ def test_device_memory_initializes_nothing(monkeypatch: pytest.MonkeyPatch) -> N
     cuda.is_initialized, cuda.device_count = lambda: True, lambda: 2
     cuda.get_device_properties = {1: SimpleNamespace(total_memory=8)}.__getitem__
     assert memory_usage.device_memory() == (3, 5, 8)
+
+
+def test_a_leak_that_pauses_is_still_forecast(node: Node) -> None:
+    """On a busy machine, or with long steps, it does not grow between every two samples."""
+    node.run([(400, size) for size in range(20, 300, 40) for _ in range(2)])
+    assert node.signals == [(RANK, SAVE_SIGNAL)]
+
+
+def test_waiting_for_a_core_does_not_delay_the_next_measurement(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Slurm's limit is compared with these measurements, so stale ones would hide a leak."""
+    measure = memory_usage.process_memory
+
+    def measure_on_a_busy_machine(pid: int, root: Path) -> int:
+        node.time += 0.5
+        return measure(pid, root)
+
+    monkeypatch.setattr(memory_usage, "process_memory", measure_on_a_busy_machine)
+    monkeypatch.setenv("SLURM_MEM_PER_NODE", "500")
+    node.run([(100, 10), (100, 10), (100, 360)])
+    assert node.signals == [(RANK, SAVE_SIGNAL)]

@@ -289,3 +289,16 @@ def test_merging_holds_back_a_bounded_amount(monkeypatch: pytest.MonkeyPatch) ->
         screen.write_line(b"x" * 100, rank)
     screen.write_buffered()
     assert [line.split()[0] for line in out.getvalue().splitlines()] == [b"[0]", b"[1-2]"]
+
+
+def test_a_log_on_a_full_disk_neither_fails_nor_blocks_the_ranks(tmp_path: Path) -> None:
+    with open("/dev/full", "wb") as stream, (tmp_path / "log").open("wb") as log:
+        writer = NonBlockingWriter(stream)
+        writer.write(b"x" * 2 * BUFFER_LIMIT + b"end")
+        writer.write_buffered()
+        assert (writer.full, writer.blocked) == (False, None)
+        os.dup2(log.fileno(), stream.fileno())  # There is space again.
+        assert writer.close(None) == 0
+    text = (tmp_path / "log").read_bytes()
+    assert text.startswith(b"\nhpc-dl launch: output is missing here: No space left")
+    assert text.endswith(b"xend")

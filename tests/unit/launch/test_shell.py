@@ -59,6 +59,24 @@ def test_the_request_to_save_reaches_ranks_in_sessions_of_their_own(tmp_path: Pa
     assert run(tmp_path, text, *RUNNER, "--forward") == (0, "True\n")
 
 
+def test_a_request_in_the_stop_file_reaches_a_program_and_not_its_child(tmp_path: Path) -> None:
+    """The child does not inherit the handler, and would die of the signal."""
+    (tmp_path / "ranks").mkdir()
+    (tmp_path / "program.py").write_text(
+        "import os, signal, subprocess, sys\n"
+        "signal.signal(signal.SIGUSR1, lambda *_: (print('asked'), child.stdin.close()))\n"
+        "child = subprocess.Popen('cat', stdin=subprocess.PIPE)\n"
+        "with open(os.environ['HPC_DL_STOP_FILE'], 'w') as file:\n"
+        "    print(signal.SIGUSR1.value, 0, file=file)\n"
+        "print(child.wait())\n"
+        "sys.exit(1)\n"
+    )
+    variables = (f"HPC_DL_OUTCOME={tmp_path}/outcome", f"HPC_DL_STOP_FILE={tmp_path}/ranks/stop")
+    text = f"'{sys.executable}' ~/program.py\n"
+    assert run(tmp_path, text, "env", *variables, *RUNNER, "--forward") == (1, "asked\n0\n")
+    assert (tmp_path / "ranks" / "stopped").exists()
+
+
 def test_the_request_to_save_reaches_a_checkpointer(tmp_path: Path) -> None:
     """It leaves other ignored signals alone."""
     (tmp_path / "rank.py").write_text(

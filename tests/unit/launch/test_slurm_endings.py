@@ -36,10 +36,10 @@ def send(number):
 def slurm_says(state):
     (tools / "state").write_text(state)
 
-signal.signal(signal.SIGUSR1, lambda number, _: event == "swallowed" or send(number))
+signal.signal(signal.SIGUSR1, lambda number, _: send(number))
 while not (Path("ready-0").exists() and Path("ready-1").exists()):
     time.sleep(0.01)
-if event in ("warning", "swallowed"):
+if event == "warning":
     os.kill(supervisor, signal.SIGUSR1)
 elif event == "preemption":  # Slurm signals only the ranks when the grace time begins.
     slurm_says("JobState=RUNNING PreemptTime=2026-01-01T00:00:00")
@@ -109,7 +109,6 @@ SCRIPTS = {
 #: For each event, the state, the cause and the supervisor's action.
 EVENTS = {
     "warning": (STOPPED, "signal", "requeue"),
-    "swallowed": (STOPPED, "signal", "requeue"),
     "time limit": (STOPPED, "time limit", "requeue"),
     "preemption": (STOPPED, "preemption", "requeue"),
     "cancel": (STOPPED, "cancel", "end"),
@@ -123,7 +122,7 @@ CODES = {"error": 1, "crash": 139, "kill": 137}
 
 
 def expected(script: str, event: str) -> tuple[str, str, str]:
-    if script in ("no handler", "has ended") and event in ("warning", "swallowed"):
+    if script in ("no handler", "has ended") and event == "warning":
         return FINISHED, "", "end"
     state, cause, action = EVENTS[event]
     return (FAILED, cause, "end") if script == "has ended" else (state, cause, action)
@@ -135,8 +134,7 @@ def cases():
             if (script, event) == ("has ended", "error"):
                 continue  # Python ignores an exception in an exit handler.
             is_main = script in ("exits with 0", "has ended") or event == "warning"
-            is_quick = event != "swallowed" or script == "exits with 0"
-            marks = () if is_main and is_quick else pytest.mark.slow
+            marks = () if is_main else pytest.mark.slow
             yield pytest.param(script, event, marks=marks, id=f"{script}-{event}")
 
 

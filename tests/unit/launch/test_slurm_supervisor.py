@@ -25,6 +25,7 @@ from hpc_dl.launch.slurm.supervisor import (
 STOPPED = "stopped before it had saved"
 #: Ranks that ignore the signal to save; the supervisor does not wait for them.
 IGNORES_SIGNALS = "trap '' USR1; kill -TERM $HPC_DL_SUPERVISOR; exec /bin/sleep 1"
+AWAITS_REQUEST = 'until [ -s "$HPC_DL_STOP_FILE" ]; do :; done'
 TIMED_OUT = "JobState=COMPLETING Reason=TimeLimit"
 
 
@@ -169,11 +170,35 @@ def test_a_finished_run_does_not_run_again(job: Job) -> None:
 
 
 def test_ranks_save_on_the_signal_and_the_job_is_requeued(job: Job) -> None:
-    saves = f"trap '{ranks('saved')}' USR1; kill -USR1 $HPC_DL_SUPERVISOR; while :; do :; done"
-    ended = job.start(saves)
+    """The request is in the stop file. A signal to srun would kill the ranks' children."""
+    ended = job.start(
+        f"kill -USR1 $HPC_DL_SUPERVISOR; {AWAITS_REQUEST}; sleep 0.3; {ranks('saved')}"
+    )
     assert ended[:2] == (75, "saved; requeued")
     assert "scontrol requeue 7" in ended.calls
     assert "ExcNodeList" not in ended.calls
+
+
+def test_the_ranks_are_signaled_if_the_stop_file_cannot_be_written(job: Job) -> None:
+    full = 'ln -sf /dev/full "$HPC_DL_STOP_FILE"'
+    saves = f"trap '{ranks('saved')}' USR1; kill -USR1 $HPC_DL_SUPERVISOR; while :; do :; done"
+    assert job.start(f"{full}; {saves}")[:2] == (75, "saved; requeued")
+
+
+@pytest.mark.parametrize("code", [0, 1])
+def test_a_save_in_a_shell_script_counts_whatever_its_exit_code(job: Job, code: int) -> None:
+    """torchrun turns 75 into 1, and the script may go on to a command that succeeds."""
+    ended = job.start(f'touch "${{HPC_DL_STOP_FILE%/*}}/saved"; {ranks("finished", code)}')
+    assert ended[:2] == (75, "saved; requeued")
+
+
+def test_a_save_is_no_progress_if_the_run_has_started_from_scratch(job: Job) -> None:
+    record = """echo '{"event": "from scratch", "text": "why"}' >>"$HPC_DL_RUN_DIR/saves.jsonl\""""
+    job.answer("state", "JobState=RUNNING PreemptTime=2026-12-24T12:00:00")
+    job.start(f"{record}; {ranks('saved')}")
+    assert (job.run / "slurm" / "unsaved").read_text() == "7 0\n"
+    job.answer("state", "JobState=RUNNING")
+    assert job.start(f"{record}; {ranks('saved')}").reason == "saved; not requeued, because why"
 
 
 def test_a_signal_reaches_ranks_that_are_just_starting(job: Job) -> None:
@@ -327,9 +352,7 @@ def test_a_job_without_a_grace_time_is_requeued_before_it_has_saved(job: Job) ->
     """With PreemptMode=CANCEL, Slurm may kill it at any moment."""
     job.answer("state", "JobState=COMPLETING Reason=None PreemptTime=2026-12-24T12:00:00")
     waits = 'until grep -q requeue "$BIN/calls"; do :; done'
-    saves = (
-        f"trap '{waits}; {ranks('saved')}' USR1; kill -TERM $HPC_DL_SUPERVISOR; while :; do :; done"
-    )
+    saves = f"kill -TERM $HPC_DL_SUPERVISOR; {AWAITS_REQUEST}; {waits}; {ranks('saved')}"
     ended = job.start(saves)
     assert ended[:2] == (75, "saved; requeued")
     assert ended.calls.count("requeue") == 1

@@ -1,0 +1,1 @@
+"""Keep the child processes of a rank at work while it saves and stops."""

@@ -1,0 +1,91 @@
+"""Pass the request to save on to the programs of a shell script, and to none of their children.
+
+A program gets SIGUSR1 if it handles the signal, and its children are left to it. Any other program,
+such as torchrun, is looked through. srun would signal every process of its step, so this module
+runs on the job's nodes in its place: ``python -m hpc_dl.launch.slurm.stop_relay``.
+"""
+
+import os
+import signal
+import subprocess
+import sys
+
+from hpc_dl.core.processes import descendants, has_handler, read_proc, send_signal
+from hpc_dl.launch.processes import process_environments
+
+#: A shell runs its trap only after the program that it waits for, so that program is signaled too.
+_SHELLS = ("bash", "sh", "dash")
+#: Seconds for the step that signals the programs on other nodes.
+_STEP_TIMEOUT = 30
+
+
+def relay(shell: int) -> bool:
+    """Signal the programs of the shell with this PID, and return whether there were any."""
+    programs = _find_receivers([shell])
+    sruns = [program for program in programs if _name(program) == "srun"]
+    send_signal([program for program in programs if program not in sruns], signal.SIGUSR1)
+    if sruns and not _relay_on_all_nodes():
+        send_signal(sruns, signal.SIGUSR1)
+    return bool(programs)
+
+
+def _find_receivers(roots: list[int]) -> list[int]:
+    """Return the outermost processes that take the signal, among these and their descendants."""
+    found, seen = [], set[int]()
+    for root in roots:
+        for process in (root, *descendants(root)):
+            if process not in seen and _takes_signal(process):
+                found.append(process)
+                if _name(process) not in _SHELLS:
+                    seen.update(descendants(process))
+            seen.add(process)
+    return found
+
+
+def _takes_signal(process: int) -> bool:
+    """Return whether a process handles the signal, or blocks it in order to wait for it."""
+    blocked = read_proc(f"{process}/status").partition("SigBlk:")[2].split()
+    # Shells and vfork block all signals for a moment, which says nothing.
+    mask = int(blocked[0], 16) if blocked else 0
+    waits = bool(mask >> signal.SIGUSR1 - 1 & 1) and not mask >> signal.SIGSEGV - 1 & 1
+    return waits or has_handler(process, signal.SIGUSR1) or _name(process) == "srun"
+
+
+def _name(process: int) -> str:
+    """Return the name of a process's executable, which for a script is its interpreter."""
+    try:
+        return os.path.basename(os.readlink(f"/proc/{process}/exe"))
+    except OSError:
+        return ""
+
+
+def _relay_on_all_nodes() -> bool:
+    """Run `main` on each node of the job, and return whether that has succeeded."""
+    nodes = os.environ.get("SLURM_JOB_NUM_NODES", "1")
+    command = [
+        *("srun", "--overlap", "--mpi=none", "--quiet", "--cpu-bind=none"),
+        *(f"--nodes={nodes}", f"--ntasks={nodes}", "--ntasks-per-node=1"),
+        *(sys.executable, "-P", "-m", "hpc_dl.launch.slurm.stop_relay"),
+    ]
+    try:
+        done = subprocess.run(command, stdin=subprocess.DEVNULL, timeout=_STEP_TIMEOUT, check=False)
+    except (OSError, subprocess.TimeoutExpired):
+        return False
+    return done.returncode == 0
+
+
+def main() -> None:
+    """Signal the programs of the job's other steps on this node."""
+    job, own_step = os.environ["SLURM_JOB_ID"], os.environ["SLURM_STEP_ID"]
+    tasks = [
+        process
+        for process, environment in process_environments()
+        if environment.get("SLURM_JOB_ID") == job
+        and environment.get("SLURM_STEP_ID", own_step) != own_step
+        and environment.get("SLURM_TASK_PID") == str(process)
+    ]
+    send_signal(_find_receivers(tasks), signal.SIGUSR1)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,184 @@
+"""A stop request reaches the ranks alone, and Slurm's own signal leaves them their children."""
+
+import os
+import signal
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import pytest
+from waiting import wait_until
+
+from hpc_dl.core.processes import start_time
+
+TIMEOUT = 120
+#: Prints what it hears and how often it has read the stop file, and forks a child that sleeps on.
+RANK = """
+import os, signal, sys, time
+from pathlib import Path
+from hpc_dl.core import stop_requests
+from hpc_dl.health.threads import start_hidden
+
+def note_read(event, arguments):
+    if event == "open" and str(arguments[0]) == "stop":
+        os.write(reads, b".")
+
+reads, received = os.open(f"reads-{sys.argv[1]}", os.O_CREAT | os.O_WRONLY), []
+sys.addaudithook(note_read)
+stop_requests.POLL_INTERVAL = stop_requests.WAKE_SECONDS = 0.05
+signal.signal(signal.SIGUSR1, lambda *_: received.append(1))
+requests = stop_requests.StopRequests(Path("stop"), 1)
+start_hidden(requests.deliver)
+while requests._link is None:
+    time.sleep(0.01)
+rank = os.getpid()
+if not os.fork():
+    while not Path("end").exists():
+        time.sleep(0.05)
+    os._exit(0)
+while not received:
+    time.sleep(0.01)
+"""
+
+
+def test_one_rank_of_a_node_polls_and_another_takes_over(tmp_path: Path) -> None:
+    def start(number: int) -> "subprocess.Popen[bytes]":
+        environment = os.environ | {"HPC_DL_STOP_FILE": "stop", "SLURM_JOB_ID": str(os.getpid())}
+        command = [sys.executable, "-c", RANK, str(number)]
+        return subprocess.Popen(command, cwd=tmp_path, env=environment)
+
+    def reads(number: int) -> int:
+        path = tmp_path / f"reads-{number}"
+        return path.stat().st_size if path.exists() else -1
+
+    ranks = [start(0)]
+    try:
+        assert wait_until(lambda: reads(0) > 0, TIMEOUT)
+        ranks += [start(1), start(2)]
+        assert wait_until(lambda: min(reads(1), reads(2)) >= 0, TIMEOUT)
+        before = reads(0)
+        assert wait_until(lambda: reads(0) > before + 10, TIMEOUT)
+        assert (reads(1), reads(2)) == (0, 0)
+        ranks[0].kill()
+        assert wait_until(lambda: max(reads(1), reads(2)) > 3, TIMEOUT)
+        (tmp_path / "stop").write_text(f"{signal.SIGUSR1:d} {time.time()}\n")
+        assert [rank.wait(TIMEOUT) for rank in ranks[1:]] == [0, 0]
+    finally:
+        (tmp_path / "end").touch()
+        for rank in ranks:
+            rank.kill()
+            rank.wait()
+
+
+#: `slurm` signals the rank and all of its descendants, the innermost first.
+PRELUDE = """
+import concurrent.futures, multiprocessing, os, signal, subprocess, sys, threading, time
+from hpc_dl.checkpoint.stop import StopWatcher
+from hpc_dl.core.processes import descendants, send_signal
+
+def slurm():
+    send_signal([*descendants(os.getpid())[::-1], os.getpid()], signal.SIGTERM)
+
+def blocked():
+    return signal.pthread_sigmask(signal.SIG_BLOCK, [])
+
+def report_mask():
+    sys.exit(len(blocked()))
+
+def main(watcher):
+"""
+
+
+def run(folder: Path, body: str) -> "subprocess.CompletedProcess[str]":
+    lines = "".join(f"    {line}\n" for line in body.strip().splitlines())
+    end = "if __name__ == '__main__':\n    with StopWatcher() as watcher:\n        main(watcher)\n"
+    (folder / "rank.py").write_text(PRELUDE + lines + end)
+    return subprocess.run(
+        [sys.executable, "rank.py"],
+        cwd=folder,
+        env=os.environ | {"SLURM_JOB_ID": "7"},
+        capture_output=True,
+        text=True,
+        timeout=TIMEOUT,
+        check=False,
+    )
+
+
+@pytest.mark.parametrize(
+    "method", ["fork", *(pytest.param(x, marks=pytest.mark.slow) for x in ("spawn", "forkserver"))]
+)
+def test_pools_outlive_slurms_signal_and_can_still_be_ended(tmp_path: Path, method: str) -> None:
+    body = f"""
+context = multiprocessing.get_context({method!r})
+with context.Pool(1) as pool:
+    slurm()  # The worker may still be starting.
+    worker = pool.apply(os.getpid)
+    slurm()
+    assert (pool.apply(os.getpid), pool.apply(blocked)) == (worker, set())
+    pool.apply_async(pow, (9, 9**9))  # It holds the GIL, and the pool must end it.
+with concurrent.futures.ProcessPoolExecutor(1, context) as executor:
+    worker = executor.submit(os.getpid).result()
+    slurm()
+    assert executor.submit(os.getpid).result() == worker
+other = context.Process(target=report_mask)
+other.start()
+other.join()
+print(other.exitcode, watcher.reason_to_stop(0))
+"""
+    done = run(tmp_path, body)
+    assert (done.returncode, done.stdout, done.stderr) == (0, "0 on SIGTERM\n", "")
+
+
+def test_a_loader_outlives_slurms_signal(tmp_path: Path) -> None:
+    """The workers of the second one are still there at the exit."""
+    body = """
+from torch.utils.data import DataLoader
+for step, _ in enumerate(DataLoader(range(20), num_workers=1), 1):
+    if step in (1, 5):
+        slurm()
+global batches
+batches = iter(DataLoader(range(20), num_workers=1))
+print(step, int(next(batches)), watcher.reason_to_stop(0))
+"""
+    done = run(tmp_path, body)
+    assert (done.returncode, done.stdout, done.stderr) == (0, "20 0 on SIGTERM\n", "")
+
+
+def test_a_worker_does_not_outlive_its_rank(tmp_path: Path) -> None:
+    body = """
+pool = multiprocessing.get_context("fork").Pool(1)
+print(pool.apply(os.getpid), flush=True)
+pool.apply_async(time.sleep, (1000,))
+slurm()
+os._exit(0)
+"""
+    worker = int(run(tmp_path, body).stdout)
+    assert wait_until(lambda: start_time(worker) is None, TIMEOUT)
+
+
+def test_only_a_command_that_slurms_signal_has_killed_is_repeated(tmp_path: Path) -> None:
+    body = """
+def command(mark, victims):
+    return f"echo out; [ -e {mark} ] || {{ touch {mark}; kill {victims}; }}"
+print(subprocess.call(command("a", "$$"), shell=True, stdout=subprocess.DEVNULL))
+print(subprocess.check_output(command("b", "$PPID $$"), shell=True))
+print(subprocess.check_call(command("c", "$PPID $$"), shell=True, stdout=subprocess.DEVNULL))
+with open("file", "w") as file:
+    print(subprocess.run(command("d", "$PPID $$"), shell=True, stdout=file).returncode)
+print(subprocess.call("kill $$", shell=True), subprocess.call("exit 3", shell=True))
+"""
+    done = run(tmp_path, body)
+    assert done.stdout.split() == ["-15", r"b'out\n'", "0", "-15", "-15", "3"], done.stderr
+    assert (tmp_path / "file").read_text() == "out\n"
+
+
+def test_a_late_copy_of_slurms_signal_does_not_cut_the_save_short(tmp_path: Path) -> None:
+    """torchrun passes on the SIGTERM that its ranks have received from Slurm already."""
+    body = """
+slurm()
+watcher._now = lambda: time.time() + 20
+slurm()
+print(watcher.reason_to_stop(0))
+"""
+    assert run(tmp_path, body).stdout == "on SIGTERM\n"
