@@ -39,6 +39,7 @@ def root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
         monkeypatch.setenv(name, str(root / "0"))
     for module in ("checkpoint.format.manifest", "observe.provenance"):
         monkeypatch.setattr(f"hpc_dl.{module}.git_commit", lambda _: None)
+    monkeypatch.setattr("hpc_dl.checkpoint.format.files.PIECE", 1 << 17)  # Cheaper to allocate.
     monkeypatch.setattr(retries, "RETRY_SECONDS", 120.0)
     monkeypatch.setattr(retries, "time_left", None)
     logging.disable(logging.WARNING)
@@ -154,8 +155,8 @@ class Job:
     ("size", "is_local", "share"),
     [
         (2, False, 9),
-        *(pytest.param(size, False, 1, marks=pytest.mark.slow) for size in (1, 3)),
-        pytest.param(2, True, 1, marks=pytest.mark.slow),
+        *(pytest.param(size, False, 1, marks=pytest.mark.slow) for size in (1, 2)),
+        pytest.param(2, True, 9, marks=pytest.mark.slow),
     ],
 )
 @pytest.mark.timeout(1800)
