@@ -740,7 +740,8 @@ class Checkpointer:
         self.check(step)
         writer, self.stopping = self._writer, True
         report = log.warning if self._ranks.rank == 0 else log.debug
-        report("stopping %s: saving step %d; repeat the signal to exit immediately", reason, step)
+        advice = "" if self._watcher.is_in_slurm else "; repeat the signal to exit immediately"
+        report("stopping %s: saving step %d%s", reason, step, advice)
         try:
             writer.finish()
         except (CheckpointError, PeerFailedError) as error:

@@ -70,7 +70,7 @@ class StopWatcher:
         self._first_received: dict[int, float] = {}
         self._previous_handlers: dict[int, Any] = {}
         self._process = 0
-        self._is_in_slurm = bool(scheduled_job()[0])
+        self.is_in_slurm = bool(scheduled_job()[0])
         self._save_requested = False
         self._postponed_until = -math.inf
 
@@ -84,7 +84,7 @@ class StopWatcher:
                 "handle them; create the Checkpointer on the main thread"
             )
             return self
-        if self._is_in_slurm:
+        if self.is_in_slurm:
             from hpc_dl.core.children.patches import protect_children
 
             protect_children()
@@ -101,7 +101,7 @@ class StopWatcher:
             other = _is_watcher(previous)
             if isinstance(previous, stop_requests.DeferredSignal):
                 self._reason = Reason(number) if previous.received else self._reason
-            elif not other and previous not in (signal.SIG_DFL, signal.default_int_handler):
+            elif not other and callable(previous) and previous is not signal.default_int_handler:
                 log.warning(
                     "%s now saves a checkpoint and stops; its previous handler %s is restored "
                     "afterwards",
@@ -187,7 +187,7 @@ class StopWatcher:
         now = self._now()
         first = self._first_received.setdefault(number, now)
         own = os.getpid() == self._process
-        is_slurms = self._is_in_slurm and number in (signal.SIGTERM, signal.SIGUSR1)
+        is_slurms = self.is_in_slurm and number in (signal.SIGTERM, signal.SIGUSR1)
         if (is_slurms or now - first < SAME_SIGNAL_SECONDS) and (own or number != signal.SIGTERM):
             if own and self._reason is None:
                 self._reason = Reason(number)

@@ -36,8 +36,8 @@ SHELL_MARKS = "HPC_DL_SHELL_MARKS"
 
 #: Signals that a handler of this package has received in place of the script.
 intercepted: set[int] = set()
-#: Whether this process has signaled itself, so that its children have received nothing.
-has_signaled_itself = False
+#: The supervisor's signals for which this process has signaled itself, and none of its children.
+delivered: set[int] = set()
 _has_saved_and_stopped = False
 
 
@@ -126,14 +126,13 @@ class StopRequests:
 
     def deliver(self) -> None:
         """Wait for a request, and send SIGUSR1 to this process, unless it has received one."""
-        global has_signaled_itself
         while not (requests := self._wait()):
             time.sleep(POLL_INTERVAL)
         # All ranks act at the same time, because a script's handler may call a collective.
         delay = self._interval + self._margin
         time.sleep(min(delay, max(0.0, min(requests.values()) + delay - time.time())))
         if has_handler(os.getpid(), signal.SIGUSR1) and signal.SIGUSR1 not in self._read_signals():
-            has_signaled_itself = True
+            delivered.update(requests)
             os.kill(os.getpid(), signal.SIGUSR1)
 
     def _wait(self) -> dict[int, float]:

@@ -50,9 +50,9 @@ def main(arguments: Sequence[str]) -> int:
     def note(number: int, frame: FrameType | None) -> None:
         nonlocal is_stopping, is_delivered
         is_stopping = True
-        is_for_this_process = stop_requests.has_signaled_itself or not is_task
+        is_for_this_process = bool(stop_requests.delivered) or not is_task
         if number == signal.SIGUSR1 and child is not None and is_for_this_process:
-            is_delivered |= relay(child.pid)
+            is_delivered |= relay(child.pid, is_ending=signal.SIGTERM in stop_requests.delivered)
 
     signal.signal(signal.SIGTERM, note)
     if forwards:

@@ -19,12 +19,18 @@ _SHELLS = ("bash", "sh", "dash")
 _STEP_TIMEOUT = 30
 
 
-def relay(shell: int) -> bool:
-    """Signal the programs of the shell with this PID, and return whether there were any."""
+def relay(shell: int, is_ending: bool) -> bool:
+    """Signal the programs of a shell, and return whether there were any.
+
+    Args:
+        shell: The shell's PID.
+        is_ending: Whether Slurm is ending the job. It has then sent SIGTERM to all steps, and
+            starts no new one.
+    """
     programs = _find_receivers([shell])
     sruns = [program for program in programs if _name(program) == "srun"]
     send_signal([program for program in programs if program not in sruns], signal.SIGUSR1)
-    if sruns and not _relay_on_all_nodes():
+    if sruns and not is_ending and not _relay_on_all_nodes():
         send_signal(sruns, signal.SIGUSR1)
     return bool(programs)
 
@@ -63,12 +69,16 @@ def _relay_on_all_nodes() -> bool:
     """Run `main` on each node of the job, and return whether that has succeeded."""
     nodes = os.environ.get("SLURM_JOB_NUM_NODES", "1")
     command = [
-        *("srun", "--overlap", "--mpi=none", "--quiet", "--cpu-bind=none"),
+        *("srun", "--overlap", "--mpi=none", "--quiet"),
         *(f"--nodes={nodes}", f"--ntasks={nodes}", "--ntasks-per-node=1"),
         *(sys.executable, "-P", "-m", "hpc_dl.launch.slurm.stop_relay"),
     ]
+    # A binding for the script's tasks need not fit one task on each node.
+    environment = {name: value for name, value in os.environ.items() if "CPU_BIND" not in name}
     try:
-        done = subprocess.run(command, stdin=subprocess.DEVNULL, timeout=_STEP_TIMEOUT, check=False)
+        done = subprocess.run(
+            command, env=environment, stdin=subprocess.DEVNULL, timeout=_STEP_TIMEOUT, check=False
+        )
     except (OSError, subprocess.TimeoutExpired):
         return False
     return done.returncode == 0

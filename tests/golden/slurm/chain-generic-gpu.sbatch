@@ -32,7 +32,8 @@ if [[ $HPC_DL_SUPERVISOR != "$PPID" ]]; then
     exec "$python" -IS '/home/me/my project/runs/digits/slurm/supervisor.py' --chain "$run" "$0"
 fi
 export HPC_DL_HANG_TIMEOUT=1800
-trap 'stop=1; signal_step' USR1 TERM  # tell the ranks to save and exit
+trap 'stop=1; signal_step' USR1  # tell the ranks to save and exit
+trap 'stop=1; [[ -n $HPC_DL_STOP_FILE ]] || signal_step' TERM  # the supervisor may not have written the file yet
 
 signal_step() {  # ranks that find the request in their stop file need no signal, which would kill their children
     [[ -s $HPC_DL_STOP_FILE ]] || kill -USR1 "$step" 2>/dev/null
