@@ -51,7 +51,8 @@ RECIPE := setup.cfg pyproject.toml Makefile tests/constraints.txt
 .PHONY: help help-bench bench demo venv horovod simulator mock-gpus doctor lint docs coverage \
         clean distclean test test-system test-quick test-near smoke test-all test-the-tests \
         test-unit test-scale test-jobs test-parallel test-horovod test-device test-faults \
-        test-versions test-cluster test-gpu test-cuda test-cuda-quick test-ecosystem
+        test-versions test-cluster test-gpu test-cuda test-cuda-quick test-ecosystem \
+        test-external
 
 help:
 	@echo 'make demo            install, and train on two ranks'
@@ -69,7 +70,7 @@ help:
 	@echo 'Parts of the above, which CONTRIBUTING.md describes:'
 	@echo '  tests   test-unit test-parallel smoke test-near test-scale test-jobs test-horovod'
 	@echo '          test-device test-cluster test-cuda test-cuda-quick test-faults test-versions'
-	@echo '          test-ecosystem'
+	@echo '          test-ecosystem test-external'
 	@echo '  checks  coverage test-the-tests'
 	@echo '  builds  venv horovod simulator mock-gpus'
 
@@ -127,6 +128,13 @@ $(ECOSYSTEM)/stamp: .venv-cuda/stamp tests/ecosystem/requirements.txt
 	$(CUDA_PIP) --no-deps --target $(ECOSYSTEM) -r tests/ecosystem/requirements.txt
 	@touch $@
 
+# Likewise for the clients of the trackers, and for Open MPI 4.
+EXTERNAL := .venv/external
+$(EXTERNAL)/trackers/stamp: .venv/stamp-all tests/external/requirements.txt
+	rm -rf $(EXTERNAL)/trackers
+	$(PIP) --no-deps --target $(EXTERNAL)/trackers -r tests/external/requirements.txt
+	@mkdir -p $(@D) && touch $@
+
 # --- commands ----------------------------------------------------------------------------------
 
 demo: .venv/stamp-demo
@@ -144,7 +152,7 @@ test:
 # The tests on Slurm wait most of the time, so they run beside the builds.
 test-system:
 	@SUITE=system $(PARTS) venv +test-cluster +simulator horovod mock-gpus test-unit test-scale \
-	    test-parallel test-horovod test-jobs test-device test-cuda-quick test-ecosystem
+	    test-parallel test-horovod test-jobs test-device test-cuda-quick test-ecosystem test-external
 	@echo 'make test-system has passed.'
 
 # Beside lint, whose types are checked on the other core.
@@ -223,6 +231,11 @@ test-cuda-quick: mock-gpus
 
 test-ecosystem: $(ECOSYSTEM)/stamp
 	PYTHONPATH="$$PWD/$(ECOSYSTEM)" $(CUDA_PYTHON) -m pytest tests/ecosystem $(SELECTED) $(OR_NOTHING)
+
+test-external: $(EXTERNAL)/trackers/stamp
+	WITHOUT_OPEN_MPI_4="$$(tests/external/open_mpi_4.sh "$$PWD/$(EXTERNAL)/open-mpi-4")" \
+	    OPEN_MPI_4="$$PWD/$(EXTERNAL)/open-mpi-4" PYTHONPATH="$$PWD/$(EXTERNAL)/trackers" \
+	    $(PYTHON) -m pytest tests/external $(SELECTED) $(OR_NOTHING)
 
 coverage: horovod .venv/stamp-coverage
 	$(PYTHON) -m coverage erase

@@ -3,6 +3,7 @@
 import functools
 import gc
 import os
+import re
 import signal
 import sys
 from collections.abc import Callable, Iterator
@@ -95,12 +96,25 @@ def pytest_itemcollected(item: pytest.Item) -> None:
         item.add_marker(pytest.mark.accelerator)
     if _is_system_test(item.path) or (IS_RANK and os.environ.get("KERAS_BACKEND") == "jax"):
         item.add_marker(pytest.mark.system)
+    if _slow_tests().match(f"{_name(item.path)}::{item.name}"):
+        item.add_marker(pytest.mark.slow)
+
+
+@functools.cache
+def _name(file: Path) -> str:
+    return os.path.relpath(file, Path(__file__).parent)
+
+
+@functools.cache
+def _slow_tests() -> re.Pattern[str]:
+    lines = Path(__file__).with_name("slow.txt").read_text().splitlines()
+    patterns = (re.escape(line) for line in lines if line and not line.startswith("#"))
+    return re.compile("|".join(pattern.replace(r"\*", ".*") for pattern in patterns))
 
 
 @functools.cache
 def _is_system_test(file: Path) -> bool:
-    name = os.path.relpath(file, Path(__file__).parent)
-    return any(fnmatch(name, pattern) for pattern in SYSTEM)
+    return any(fnmatch(_name(file), pattern) for pattern in SYSTEM)
 
 
 def _runs_on_device(item: pytest.Item) -> bool:

@@ -114,6 +114,7 @@ def test_test_system_runs_all_that_test_leaves_out(folder: Path) -> None:
     (mock / "build.sh").touch(0o755)
     for name in (
         "tests/ecosystem/requirements.txt",
+        "tests/external/requirements.txt",
         ".venv-cuda/stamp",
         ".venv-cuda/ecosystem/stamp",
     ):
@@ -126,7 +127,7 @@ def test_test_system_runs_all_that_test_leaves_out(folder: Path) -> None:
         *("tests/unit -m system and not slow", "--comm mpi -m system and not slow"),
         *("horovod build", "--comm horovod", "--device sim", "--device gpu"),
         *("tests/scale", "tests/integration", "tests/cluster", "tests/cuda_jobs"),
-        "tests/ecosystem",
+        *("tests/ecosystem", "tests/external"),
     ):
         assert program in run
 
@@ -193,3 +194,11 @@ def test_every_target_is_explained(folder: Path) -> None:
     assert len(shown.splitlines()) <= 24
     for target in set(phony.split()[1:]) - {"help", "help-bench"}:
         assert target in shown, f"`make help` says nothing of {target}"
+
+
+def test_the_list_of_slow_tests_names_tests_that_exist() -> None:
+    lines = (ROOT / "tests" / "slow.txt").read_text().splitlines()
+    for line in (line for line in lines if line and not line.startswith("#")):
+        file, _, test = line.partition("::")
+        name = test.partition("*")[0].partition("[")[0]
+        assert f"def {name}" in (ROOT / "tests" / file).read_text(), line
