@@ -168,7 +168,7 @@ def may_load(author: Author, this: Author) -> bool:
 def describe_refusal(path: Path, author: Author, this: Author) -> str:
     """Return the error for checkpoints that fail `may_continue`."""
     if author.run_id == this.run_id:
-        relation = f"the run {this.run} is a copy of it"
+        relation = f"the run {this.run} is a copy of it, or its original"
     else:
         relation = f"this is {this}"
     option = shlex.quote(f"{CONTINUE_FROM}={author.run or _real(path)}")
