@@ -31,7 +31,9 @@ POINTER = os.path.join("slurm", "mirror")
 #: A directory above the project, such as /home, is not listed beyond this many entries.
 MAX_NEIGHBORS = 2000
 #: The least number of seconds between two looks, and the most directories to check per second.
-INTERVAL, RATE = 3.0, 10
+INTERVAL, RATE = 1.0, 10
+#: An entry is left alone for this many looks, as it may be temporary, or in the hands of a rank.
+PATIENCE = 5
 
 
 class Keeper:
@@ -42,16 +44,16 @@ class Keeper:
         self.snapshot = self.mirror.snapshot
         self._linked: Set[str] = set()
         self._unlinked: Set[str] = set()
+        self._names: Dict[str, Set[str]] = {}
         self._stamps: Dict[str, Tuple[str, str]] = {}
-        #: What was out of step at the last look, with its inode in the mirror.
-        self._pending: Dict[str, Set[Tuple[str, int]]] = {}
+        #: For each entry that is out of step and its inode in the mirror, the number of looks.
+        self._pending: Dict[str, Dict[Tuple[str, int], int]] = {}
 
     def update(self, is_idle: bool = False) -> None:
         """Look at each directory once.
 
         Args:
-            is_idle: Whether no rank is running. Otherwise, only what has been out of step for two
-                looks is changed, which leaves temporary files and the ranks' own changes alone.
+            is_idle: Whether no rank is running. Nothing needs `PATIENCE` then.
         """
         for folder in sorted(self.snapshot.directories):
             stamps = mirror.stamp(folder), mirror.stamp(self.mirror.top + folder)
@@ -60,17 +62,19 @@ class Keeper:
             if not (is_idle or has_changed or folder in self._pending):
                 continue
             self._stamps[folder] = stamps
-            earlier, found = self._pending.pop(folder, set()), set()
+            earlier, looks = self._pending.pop(folder, {}), {}
             with suppress(OSError):  # The next look tries again.
-                found = self._differences(folder)
+                looks = {x: earlier.get(x, 0) + 1 for x in self._differences(folder)}
             # The job's renames come first, since it may have reused their old names.
-            for path, _ in sorted(
-                found if is_idle else found & earlier, key=lambda x: not self.mirror.target(x[0])
-            ):
-                with suppress(OSError):
-                    self._mend(path, is_idle)
-            if found or has_changed:
-                self._pending[folder] = found
+            for path, inode in sorted(looks, key=lambda x: not self.mirror.target(x[0])):
+                is_new = not inode and path not in self._linked
+                # A rank that has just made a directory there is about to make it here.
+                needed = PATIENCE if not is_new else 2 if os.path.isdir(path) else 1
+                if is_idle or looks[path, inode] >= needed:
+                    with suppress(OSError):
+                        self._mend(path, is_idle)
+            if looks or has_changed:
+                self._pending[folder] = looks
 
     def _differences(self, folder: str) -> Set[Tuple[str, int]]:
         if not self.mirror.holds(folder):
@@ -78,16 +82,22 @@ class Keeper:
         limit = -1 if self.snapshot.in_project(folder) else MAX_NEIGHBORS
         outside = set(mirror.list_names(folder, limit))
         inside = set(mirror.list_names(self.mirror.top + folder))
-        found = set()
-        for name in inside | outside:
+        for name in self._names.get(folder, set()) - inside - outside:  # It may come back as new.
+            self._linked.discard(os.path.join(folder, name))
+            self._unlinked.discard(os.path.join(folder, name))
+        self._names[folder], found = inside | outside, set()
+        targets = {name: self.mirror.target(os.path.join(folder, name)) for name in inside}
+        linked = set(targets.values())  # A program may have renamed a link.
+        for name in self._names[folder]:
             path = os.path.join(folder, name)
             if path in self.snapshot.directories or path in self.snapshot.aliases:
                 continue
             if name not in inside:
                 is_left_out = path in self.snapshot.files or self.snapshot.is_hidden(path)
-                if not is_left_out and path not in self._unlinked:
+                is_moving = path in linked or f"{mirror.HOME}-" in name
+                if not (is_left_out or is_moving or path in self._unlinked):
                     found.add((path, 0))
-            elif self.mirror.target(path) == path:
+            elif targets[name] == path:
                 self._linked.add(path)
                 if name not in outside and not os.path.lexists(path):
                     found.add((path, 0))

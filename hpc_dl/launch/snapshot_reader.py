@@ -44,6 +44,7 @@ class Reader:
             "os.rmdir": self._rmdir,
             "os.rename": self._rename,
             "shutil.rmtree": self._rmtree,
+            "sqlite3.connect": self._connect_database,
             "os.walk": self._walk,
             "pathlib.Path.rglob": self._glob,
             "pathlib.Path.glob": lambda top, text: "**" in str(text) and self._glob(top, text),
@@ -162,6 +163,10 @@ class Reader:
         """Return the entry that an operation removes or replaces, and whether in the mirror."""
         if dir_fd not in (None, -1):
             return "", False
+        # Heartbeats and checkpoints are renamed all the time, and must cost no further request.
+        text = os.fsdecode(name)
+        if not (self._locate(text)[2] or ".." in text or os.path.basename(text) in self._names):
+            return "", False
         path, is_inside, is_whole = self._locate(name, is_exact=True)
         return (path, is_inside) if is_whole else ("", False)
 
@@ -196,8 +201,11 @@ class Reader:
             return
         if not is_whole:
             self._claim(name)
-            if is_inside or self.snapshot.in_project(path):
+            if is_inside:
                 self._connect(path)
+            elif path not in self._checked and self.snapshot.in_project(path):
+                self._connect(path)
+                self._checked.add(path)
             return
         path, is_inside = self._whole(name, None)
         if path and not mirror.is_directory(self.top + path):
@@ -208,6 +216,13 @@ class Reader:
             elif is_inside or self.snapshot.in_project(path):
                 os.makedirs(os.path.dirname(path), exist_ok=True)
                 self.mirror.link(path)
+
+    def _connect_database(self, name: "Any") -> None:
+        """Link a database first, so that SQLite keeps its journal beside the real file."""
+        path = os.fsdecode(name)
+        path = path[len("file:") :].partition("?")[0] if path.startswith("file:") else path
+        if path not in ("", ":memory:"):
+            self._open(path, None, os.O_RDWR | os.O_CREAT)
 
     def _complete_rename(self, path: str) -> None:
         """Rename an entry whose link another program has just renamed, before it is overwritten."""
@@ -305,7 +320,7 @@ class Reader:
         new, is_new_inside = self._whole(destination, target_fd)
         for name, dir_fd in ((source, source_fd), (destination, target_fd)):
             if dir_fd == -1 and self._locate(name)[0]:
-                self._claim(name, os.path.isdir(name))
+                self._claim(name, is_tree=True)
         if new and (is_new_inside or self.snapshot.in_project(new)):
             self._take(new)
         elif target_fd == -1:

@@ -364,12 +364,16 @@ descriptor, name = tempfile.mkstemp(dir="."); os.write(descriptor, b"5"); os.rep
 with tempfile.TemporaryDirectory(dir=".") as folder:
     Path(folder, "x").write_text("")
 os.symlink("new", "latest")
+database = sqlite3.connect("trials.db"); database.execute("create table a (b)")
+print(os.path.isfile("../neighbor/../work/trials.db"))
+os.remove("trials.db")
 libc.mkdir(b"native", 0o777); os.write(libc.creat(b"native/a", 0o666), b"6")
 os.write(libc.creat(b"weights", 0o666), b"7")
 subprocess.run("echo 8 >shell; sed -i s/0/9/ edited.yaml; mv renamed other", shell=True, check=True)
 subprocess.run(["mv", "top", "top.1"], check=True); Path("top").write_text("again")
 shutil.move("new/a", "taken"); shutil.move("log", "old"); os.rename("lib", "package")
-print(sorted(set(os.listdir()) - {"run", ".hpc-dl", "calls"}), os.listdir("stale"), open("model").read())
+print(sorted(set(os.listdir()) - {"run", ".hpc-dl", "calls"}))
+print(os.listdir("stale"), open("model").read())
 """
 
 
@@ -419,12 +423,23 @@ def test_the_keeper_passes_changes_both_ways_and_never_deletes(project: Path) ->
     create(inside, {"made/a": "1", "both": "job", "shared/a": "2"})
     create(project, {"STOP": "", "both": "other", "shared/b": "3"})
     (inside / "kept").unlink()
+    (project / "first").write_text("4")
+    keeper.mirror.link(str(project / "first"))
+    (inside / "first").rename(inside / "second")  # before the keeper has seen the link
     (project / "gone").unlink()
     keeper.update()
     assert not (project / "made").exists()  # It might be temporary.
-    keeper.update()
+    for _ in range(mirror_keeper.PATIENCE):
+        keeper.update()
     assert ((inside / "STOP").exists(), os.path.lexists(inside / "gone")) == (True, False)
+    for folder in (project, inside):  # as os.remove does in a rank
+        (folder / "STOP").unlink()
+    keeper.update()
+    (project / "STOP").touch()
+    keeper.update()
+    assert (inside / "STOP").exists()
     found = tree(project)
+    assert (found["second"], "first" in found) == ("4", False)
     assert [found[name] for name in ("made/a", "shared/a", "shared/b", "kept/a")] == [*"123", ""]
     assert {text for name, text in found.items() if name.startswith("both")} == {"job", "other"}
     notes = "\n".join(snapshot.describe_gaps(project / "run", is_active=False))
@@ -435,6 +450,7 @@ def test_the_keeper_passes_changes_both_ways_and_never_deletes(project: Path) ->
     assert (inside / "made/a").read_text() == "1"  # The job may have recorded this path.
 
 
+@pytest.mark.slow
 def test_ranks_may_create_the_same_directories_at_once(project: Path) -> None:
     script = """\
 import os
@@ -505,6 +521,21 @@ def test_a_rank_asks_no_more_of_the_file_system_in_a_larger_project(
     assert counts[0] == counts[1]
 
 
+def test_a_heartbeat_costs_no_further_request(
+    project: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    submit("train.py")
+    temporary, final = str(project / "run/beat.tmp"), str(project / "run/beat")
+    with job() as variables, monkeypatch.context() as patch:
+        reader, request = Reader(variables["HPC_DL_MIRROR"]), Mock(side_effect=AssertionError)
+        for _ in range(2):
+            reader.audit("open", (temporary, "w", os.O_WRONLY | os.O_CREAT))
+            reader.audit("os.rename", (temporary, final, -1, -1))
+            for name in ("stat", "lstat", "readlink", "symlink"):
+                patch.setattr(os, name, request)
+    assert not request.called
+
+
 def test_a_snapshot_of_an_earlier_release_is_read_by_its_own_reader(project: Path) -> None:
     create(project, {"train.py": "print('v1')", "purged.py": ""})
     folder = project / "run" / snapshot.FOLDER
@@ -519,6 +550,7 @@ def test_a_snapshot_of_an_earlier_release_is_read_by_its_own_reader(project: Pat
     assert "reads the current purged.py" in done.stderr
 
 
+@pytest.mark.slow
 def test_a_template_without_the_supervisor_has_a_mirror_too(project: Path) -> None:
     template = '#!/bin/bash\n{% include "_environment.j2" %}\n'
     template += "python3 -m hpc_dl.launch.worker {{ command | words }} &\nwait\n"
