@@ -15,7 +15,7 @@ from statistics import median
 
 import click
 from rich import box
-from rich.console import Console, Group, RenderableType
+from rich.console import Console, Group, JustifyMethod, RenderableType
 from rich.live import Live
 from rich.markup import escape
 from rich.table import Table
@@ -185,7 +185,8 @@ def _table(columns: Sequence[str], caption: str | None = None) -> Table:
         # Headings wrap between words; only a name that is too long is folded.
         is_fixed = " " not in title and title not in ("host", "node")
         width = max(map(len, title.split()), default=0)
-        table.add_column(title, overflow="fold", no_wrap=is_fixed, min_width=width)
+        side: JustifyMethod = "left" if title in ("host", "node") else "right"
+        table.add_column(title, justify=side, overflow="fold", no_wrap=is_fixed, min_width=width)
     return table
 
 

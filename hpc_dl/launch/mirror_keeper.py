@@ -33,7 +33,7 @@ MAX_NEIGHBORS = 2000
 #: The least number of seconds between two looks, and the most directories to check per second.
 INTERVAL, RATE = 1.0, 10
 #: An entry is left alone for this many looks, as it may be temporary, or in the hands of a rank.
-PATIENCE = 5
+SETTLING_LOOKS = 5
 
 
 class Keeper:
@@ -53,7 +53,7 @@ class Keeper:
         """Look at each directory once.
 
         Args:
-            is_idle: Whether no rank is running. Nothing needs `PATIENCE` then.
+            is_idle: Whether no rank is running. Nothing needs `SETTLING_LOOKS` then.
         """
         for folder in sorted(self.snapshot.directories):
             stamps = mirror.stamp(folder), mirror.stamp(self.mirror.top + folder)
@@ -69,7 +69,7 @@ class Keeper:
             for path, inode in sorted(looks, key=lambda x: not self.mirror.target(x[0])):
                 is_new = not inode and path not in self._linked
                 # A rank that has just made a directory there is about to make it here.
-                needed = PATIENCE if not is_new else 2 if os.path.isdir(path) else 1
+                needed = SETTLING_LOOKS if not is_new else 2 if os.path.isdir(path) else 1
                 if is_idle or looks[path, inode] >= needed:
                     with suppress(OSError):
                         self._mend(path, is_idle)

@@ -429,7 +429,7 @@ def test_the_keeper_passes_changes_both_ways_and_never_deletes(project: Path) ->
     (project / "gone").unlink()
     keeper.update()
     assert not (project / "made").exists()  # It might be temporary.
-    for _ in range(mirror_keeper.PATIENCE):
+    for _ in range(mirror_keeper.SETTLING_LOOKS):
         keeper.update()
     assert ((inside / "STOP").exists(), os.path.lexists(inside / "gone")) == (True, False)
     for folder in (project, inside):  # as os.remove does in a rank
