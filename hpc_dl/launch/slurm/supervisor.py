@@ -725,7 +725,7 @@ class Supervisor:
         # Ranks that are still saving need the mirror. The next start completes what is cut short.
         with suppress(subprocess.TimeoutExpired):
             keeper.communicate(
-                b"keep" if exit_code is None else b"", 20 if self.signalled else 3600
+                b"keep" if exit_code is None else b"", 5 if self.signalled else 3600
             )
         return exit_code
 
