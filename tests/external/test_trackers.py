@@ -221,7 +221,8 @@ report(2, loss=0.5)
     assert dict(in_wandb()) == {1: 0.25, 2: 0.5}
 
 
-@pytest.mark.parametrize("name", ["mlflow", pytest.param("wandb", marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["mlflow", "wandb"])
 def test_a_silent_server_holds_up_neither_training_nor_the_exit(name: str) -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         address = f"http://127.0.0.1:{server.getsockname()[1]}"
