@@ -155,7 +155,9 @@ def test_a_child_of_rank_0_may_print_after_the_terminal_has_closed(
 ) -> None:
     go, copy = tmp_path / "go", tmp_path / "copy"
     shell = 'until [ -e "$0" ]; do echo waiting; sleep 0.05; done; seq 99999 && touch "$1"'
-    script = write(f"import subprocess; subprocess.Popen(['sh', '-c', {shell!r}, *sys.argv[1:]])")
+    # With the terminal as its stdin, the child would keep it open.
+    child = f"['sh', '-c', {shell!r}, *sys.argv[1:]], stdin=subprocess.DEVNULL"
+    script = write(f"import subprocess; subprocess.Popen({child})")
     code, seen = on_a_terminal(*command("-n", 1, script, go, copy))
     go.touch()
     assert code == 0, seen
