@@ -257,12 +257,13 @@ def _write(path: str, content: bytes) -> None:
         file.write(content)
 
 
-def recover(run: str, folder: str) -> None:
+def recover(run: str, folder: str, closes: bool = False) -> None:
     """Move to the project what a killed job has left in its mirror.
 
     Args:
         run: The directory of the run or task.
         folder: Its snapshot.
+        closes: Whether to empty the mirror too, which only the run's next job may.
     """
     with suppress(OSError):
         keeper = Keeper(os.fsdecode(mirror.read(os.path.join(run, POINTER))))
@@ -270,6 +271,8 @@ def recover(run: str, folder: str) -> None:
         former, keeper.snapshot.folder = keeper.snapshot.folder, folder
         if not os.path.exists(former) or os.path.samefile(former, folder):
             keeper.deliver()
+            if closes:
+                keeper.close(0)
 
 
 def main(run: str) -> int:
@@ -280,7 +283,7 @@ def main(run: str) -> int:
     started = time.time() - 1  # Some file systems round times down.
     remedy = "run `hpc-dl resume` with --code current to use the files as they are now"
     try:
-        recover(run, folder)
+        recover(run, folder, closes=True)
         snapshot = mirror.Snapshot(folder)
         lost = restore_copies(snapshot)
         if lost:

@@ -46,8 +46,8 @@ class Reader:
             "shutil.rmtree": self._rmtree,
             "sqlite3.connect": self._connect_database,
             "os.walk": self._walk,
-            "pathlib.Path.rglob": self._glob,
-            "pathlib.Path.glob": lambda top, text: "**" in str(text) and self._glob(top, text),
+            "pathlib.Path.rglob": self._search,
+            "pathlib.Path.glob": self._glob,
         }
 
     def find(self, path: str) -> "Optional[str]":
@@ -194,8 +194,8 @@ class Reader:
             if path in self.snapshot.files:
                 if self._is_first and not is_inside:
                     self._warn_if_changed(path)
-            elif is_inside:
-                self._connect(path)
+            elif is_inside and not (is_whole and mirror.is_directory(self.top + path)):
+                self._connect(path)  # A directory is opened by rmtree, which refuses a link.
                 if self.mirror.target(path):  # A dataset's samples cost no further request.
                     self._checked.add(path)
             return
@@ -346,9 +346,13 @@ class Reader:
 
     def _walk(self, top: "Any", _down: bool, _error: "Any", follows_links: bool) -> None:
         if not follows_links:
-            self._glob(top, "")
+            self._search(top)
 
-    def _glob(self, top: "Any", _pattern: "Any") -> None:
+    def _glob(self, top: "Any", pattern: "Any") -> None:
+        if "**" in str(pattern):
+            self._search(top)
+
+    def _search(self, top: "Any", _pattern: "Any" = None) -> None:
         """Warn of a recursive search that will not enter some directories, since they are links."""
         path, is_inside, is_whole = self._locate(top)
         if not (self._is_first and is_inside and is_whole and path in self.snapshot.directories):
@@ -400,7 +404,7 @@ def activate(reports: bool) -> "Optional[Reader]":
         return reader
     try:
         if not top:
-            return _activate_earlier(folder, reports)
+            return _activate_earlier(folder, reports)  # type: ignore[no-any-return]
         reader = Reader(top)
     except OSError as error:
         raise LaunchError(

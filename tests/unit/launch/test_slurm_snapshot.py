@@ -235,6 +235,23 @@ def test_an_editable_install_is_included(
     assert start().stdout == "v1\n"
 
 
+def test_an_editable_install_with_its_own_finder_is_included(project: Path) -> None:
+    script = f"""\
+import importlib.util, sys
+class Finder:
+    def find_spec(name, path=None, target=None):
+        if name == "mine":
+            return importlib.util.spec_from_file_location(name, "{project}/src/mine/__init__.py")
+sys.meta_path.append(Finder)
+import mine.part
+"""
+    modules = ["src/mine/__init__.py", "src/mine/part.py"]
+    create(project, {"train.py": script} | dict.fromkeys(modules, "print('v1')"))
+    submit("train.py")
+    create(project, dict.fromkeys(modules, "print('version 2')"))
+    assert start().stdout == "v1\nv1\n"
+
+
 def test_data_outputs_and_environments_are_left_out(
     project: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -413,6 +430,7 @@ print(os.path.abspath("out/1/a"))
     with job("renamed"):
         assert Path("native").read_text() == "3"
     assert Path(printed).read_text() == "1"
+    assert not list(project.glob(".hpc-dl/*/usr"))
 
 
 def test_the_keeper_passes_changes_both_ways_and_never_deletes(project: Path) -> None:
