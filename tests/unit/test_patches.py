@@ -317,7 +317,7 @@ TARGETS = {
     "multiprocessing.pool": ("Pool._repopulate_pool_static: target=worker",),
     "multiprocessing.process": ("BaseProcess.terminate: self._popen.terminate()",),
     "multiprocessing.util": ("_exit_function: p._popen.terminate()",),
-    "subprocess": ("check_call: = call(", "check_output: return run("),
+    "subprocess": ("check_call: retcode = call", "check_output: return run"),
     **TORCH,
     **TRANSFORMERS,
     **{f"lightning.pytorch.{name}": rows for name, rows in LIGHTNING.items()},
