@@ -82,10 +82,10 @@ class Trials:
             for duration, code in kinds[number % share :: share]:
                 fault = Fault(operation, code, DURATIONS[duration])
                 found, error, waited = self.run(job, fault)
-                verdicts = judge(fault, error, waited)
+                results = judge(fault, error, waited)
                 table[phase, duration, "faults"] += found.has_failed
-                table.update((phase, duration, verdict) for verdict in verdicts)
-                findings += [(verdict, fault, error) for verdict in verdicts]
+                table.update((phase, duration, result) for result in results)
+                findings += [(result, fault, error) for result in results]
         print("\noperations:", dict(Counter(files.operations.values())))
         for row, count in sorted(table.items()):
             print(*row, count, sep="\t")
@@ -136,19 +136,19 @@ class Job:
         return steps
 
     def judge(self, fault: Fault, error: Exception | None, waited: float) -> list[str]:
-        steps, verdicts = self.intact_steps(), []
+        steps, results = self.intact_steps(), []
         expected = ([3, 2], [3, 2, 1], *([] if error is None else [[2, 1]]))
         if self.restored - {(2, 2.0)} or steps not in expected:
-            verdicts.append(LOST)
+            results.append(LOST)
         if error is not None and fault.seconds < math.inf:
-            verdicts.append(ENDED)
+            results.append(ENDED)
         elif error is not None and not (
             isinstance(error, CheckpointError) and os.strerror(fault.error) in str(error)
         ):
-            verdicts.append(UNEXPLAINED)
+            results.append(UNEXPLAINED)
         # Each thread's pauses advance the same clock.
         assert waited <= 3 * retries.RETRY_SECONDS
-        return verdicts
+        return results
 
 
 @pytest.mark.parametrize(
