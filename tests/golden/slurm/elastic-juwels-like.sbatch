@@ -17,7 +17,6 @@
 #SBATCH --gres=gpu:4
 
 run='/home/me/my project/runs/digits'  # results and checkpoints
-
 # supervisor.py runs the rest of this script, and requeues the job after a signal or a node failure.
 if [[ $HPC_DL_SUPERVISOR != "$PPID" ]]; then
     python=$(PATH=$PATH:'/home/me/my project/.venv/bin' type -P python3) ||
