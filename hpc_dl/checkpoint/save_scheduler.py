@@ -14,7 +14,6 @@ import time
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
-from statistics import median
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -22,6 +21,7 @@ import numpy as np
 from hpc_dl.checkpoint.coordination import all_maxima
 from hpc_dl.checkpoint.stop import Reason, StopWatcher
 from hpc_dl.comm.queue import QueuedWork
+from hpc_dl.core.averages import median
 from hpc_dl.core.launcher_env import find_current_deadline
 from hpc_dl.errors import MismatchError, OptionError
 from hpc_dl.world import CallSignature, Group

@@ -7,7 +7,8 @@ batches would not lower it.
 """
 
 from collections import deque
-from statistics import fmean, median
+
+from hpc_dl.core.averages import mean, median
 
 #: The number of recent steps that a value is compared with.
 WINDOW = 100
@@ -58,7 +59,7 @@ class SpikeDetector:
         self._recent.append((step, abs(value)))
         if initial is None:
             if len(recent) + 1 >= WARMUP_STEPS:
-                self.initial, self._initial_step = fmean([*recent, abs(value)]), step
+                self.initial, self._initial_step = mean([*recent, abs(value)]), step
             level = max(recent, default=0.0)
             return level if value > max(_OVERFLOWS, self._factor * level) else None
         # A restore leaves no recent steps, and the level may have grown since the run began.

@@ -18,7 +18,6 @@ import zlib
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from statistics import median
 from typing import Any
 
 import click
@@ -49,6 +48,7 @@ from hpc_dl.comm.choice import choose
 from hpc_dl.comm.factory import make, start_mpi
 from hpc_dl.comm.protocol import Array, Communicator, Op
 from hpc_dl.comm.serial import SerialCommunicator
+from hpc_dl.core.averages import median
 from hpc_dl.core.framework_variables import LAUNCH_PORT, find_nodes, framework_variables
 from hpc_dl.core.launcher_env import RankPlacement, find_place, start_timeout
 from hpc_dl.core.text import list_ranks, plural

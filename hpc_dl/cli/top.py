@@ -11,7 +11,6 @@ import tty
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from statistics import median
 
 import click
 from rich import box
@@ -30,6 +29,7 @@ from hpc_dl.cli.run_health import (
     running_ledgers,
 )
 from hpc_dl.cli.run_status import find_any_run, is_running, running_launcher
+from hpc_dl.core.averages import median
 from hpc_dl.core.text import plural
 from hpc_dl.errors import DataError
 from hpc_dl.health.ledger import Ledger

@@ -8,9 +8,9 @@ categories always add up to the whole.
 import math
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import pairwise
-from statistics import fmean
 from typing import NamedTuple
 
+from hpc_dl.core.averages import mean
 from hpc_dl.health.ledger import Interval, Ledger
 
 TRAINING, START_UP, DATA, WAITING = "training", "start-up", "data loading", "waiting"
@@ -94,8 +94,8 @@ def divide(
             for name, part in _divide_period(totals, length, ranks[0].waits != "measured"):
                 seconds[REPEATED if is_lost and name != CHECKPOINTS else name] += part * busy
             stepping += length
-            steps += fmean(total.steps for total in totals)
-            samples += size * fmean(total.samples for total in totals)
+            steps += mean(total.steps for total in totals)
+            samples += size * mean(total.samples for total in totals)
             for ledger, total in zip(ranks, totals, strict=True):
                 if ledger.peak_flops and any(interval.flops for interval in ledger.intervals):
                     flops += total.flops * size / len(ranks)

@@ -2,9 +2,9 @@
 
 import time
 from collections.abc import Sequence
-from statistics import fmean, median
 from typing import NamedTuple
 
+from hpc_dl.core.averages import mean, median
 from hpc_dl.core.step_clock import StepTimes
 
 #: A rank is reported only if it slows steps down by at least this factor.
@@ -116,12 +116,12 @@ def _is_whole_host(own: Sequence[float], rank: int, hosts: Sequence[str]) -> boo
 
 def is_bound_by_links(ranks: Sequence[StepTimes]) -> bool:
     """Return whether communication takes enough of a step for a slow link to matter."""
-    return seconds_on_links(ranks) > MIN_REDUCTION * fmean(t.total for t in ranks)
+    return seconds_on_links(ranks) > MIN_REDUCTION * mean(t.total for t in ranks)
 
 
 def seconds_on_links(ranks: Sequence[StepTimes]) -> float:
     """Return the communication time per step, including the last rank's wait for messages."""
-    return fmean(t.reduction for t in ranks) + min(t.waiting for t in ranks)
+    return mean(t.reduction for t in ranks) + min(t.waiting for t in ranks)
 
 
 def find_slow_link(ranks: Sequence[StepTimes], links: Sequence[float]) -> Suspect | None:
@@ -149,7 +149,7 @@ def _others(values: Sequence[float], rank: int) -> float:
 
 def _factor(ranks: Sequence[StepTimes], excess: float) -> float:
     """Return the slowdown factor that ``excess`` seconds per step cause."""
-    step = fmean(t.total for t in ranks)
+    step = mean(t.total for t in ranks)
     return step / max(step - excess, 1e-3 * step) if step > 0 else 1.0
 
 
@@ -188,6 +188,6 @@ class SlowRankWatch:
         if self.slow is not None or len(found) < COMPARISONS:
             return False
         rank, cause, _, whole = found[-1]
-        factor = fmean(each.factor for each in found)
+        factor = mean(each.factor for each in found)
         self.slow = SlowRank(rank, self._hosts[rank], cause, factor, self._since, whole)
         return True

@@ -7,11 +7,11 @@ import itertools
 import math
 import re
 from collections.abc import Mapping, Sequence
-from statistics import fmean
 from typing import Any, NamedTuple
 
 from markupsafe import Markup, escape
 
+from hpc_dl.core.averages import mean
 from hpc_dl.observe.divergence import NON_FINITE, non_finite
 from hpc_dl.observe.metrics import is_number, training_steps
 
@@ -84,7 +84,7 @@ def line_chart(
             above = [place(s[0][0], max(y for _, y in s)) for s in sections]
             below = [place(s[0][0], min(y for _, y in s)) for s in sections]
             parts.append(f'<path class="band part-{number}" d="{_path([*above, *below[::-1]])}z"/>')
-        placed = [place(fmean(x for x, _ in s), fmean(_clamp(y) for _, y in s)) for s in sections]
+        placed = [place(mean(x for x, _ in s), mean(_clamp(y) for _, y in s)) for s in sections]
         parts.append(f'<path class="line line-{number}" d="{_path(placed)}"/>')
         if len(line.points) <= 40:
             parts += [

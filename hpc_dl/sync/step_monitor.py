@@ -16,7 +16,6 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
-from statistics import median
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -26,6 +25,7 @@ from hpc_dl.comm.base import BaseCommunicator
 from hpc_dl.comm.protocol import FEW_RANKS
 from hpc_dl.comm.small_collectives import prefers_allgather
 from hpc_dl.comm.streams import is_resident, seconds_of
+from hpc_dl.core.averages import median
 from hpc_dl.core.launcher_env import EXCLUDE_SLOW, RUN_DIR, node_name
 from hpc_dl.core.network import neighbour_pairs
 from hpc_dl.core.step_clock import StepTimes, clock

@@ -7,10 +7,10 @@ import logging
 import math
 from collections import deque
 from collections.abc import Mapping
-from statistics import median
 from typing import Any
 
 from hpc_dl.checkpoint.coordination import all_maxima
+from hpc_dl.core.averages import median
 from hpc_dl.observe.divergence import Divergence
 from hpc_dl.world import Group
 

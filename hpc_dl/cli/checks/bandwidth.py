@@ -9,7 +9,6 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
-from statistics import median
 from typing import Any, NamedTuple
 
 import ml_dtypes
@@ -20,6 +19,7 @@ from hpc_dl.comm.choice import default_backend
 from hpc_dl.comm.protocol import Array, Communicator, Op
 from hpc_dl.comm.streams import seconds_of
 from hpc_dl.core.arrays import gpu_module, gpu_type
+from hpc_dl.core.averages import median
 from hpc_dl.core.network import neighbour_pairs
 from hpc_dl.errors import LaunchError
 

@@ -7,10 +7,10 @@ import tempfile
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from statistics import median
 
 from hpc_dl.comm.shm.memory import SHARED_MEMORY
 from hpc_dl.core import resources
+from hpc_dl.core.averages import median
 from hpc_dl.health.devices import Gpu, check_gpus, find_gpus
 
 #: Packages whose versions should be the same on all nodes.

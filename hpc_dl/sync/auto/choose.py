@@ -12,7 +12,6 @@ beat the choice, regardless of its prediction.
 
 import itertools
 import logging
-import statistics
 import time
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -24,6 +23,7 @@ from hpc_dl.comm.streams import is_resident
 from hpc_dl.compress import Auto, Policy, policy_of
 from hpc_dl.core import resources
 from hpc_dl.core.arrays import Parameter
+from hpc_dl.core.averages import median
 from hpc_dl.sync.auto.cost import (
     ExchangeCost,
     MeasuredCosts,
@@ -122,7 +122,7 @@ class Chooser:
             device: The ``torch.device`` of the gradients; None for the host.
         """
         series = (self._steps, self._waits, self._backwards)
-        mine = [statistics.median(each[WARMUP_STEPS:] or each or [0.0]) for each in series]
+        mine = [median(each[WARMUP_STEPS:] or each or [0.0]) for each in series]
         step, waited, backward = slowest(comm, *mine)
         if not self._predictions:
             load = max(0.0, step - waited), backward

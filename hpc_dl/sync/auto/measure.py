@@ -5,7 +5,6 @@ On an accelerator, calls only enqueue work, so they are timed with device events
 
 import functools
 import importlib
-import statistics
 import time
 from collections.abc import Callable, Iterable
 from typing import Any
@@ -16,6 +15,7 @@ from hpc_dl.comm import Communicator, Op
 from hpc_dl.comm.streams import is_resident, seconds_of
 from hpc_dl.compress import Codec, Scheme, Sparsifier, Unit
 from hpc_dl.core.arrays import type_named
+from hpc_dl.core.averages import median
 from hpc_dl.sync.auto.cost import ExchangeCost, LinearCost, Network, SimulatedCommunicator
 from hpc_dl.sync.exchange import make_exchange
 from hpc_dl.sync.exchange.base import Memory
@@ -239,7 +239,7 @@ def _seconds(
     for _ in range(runs + 1):
         prepare()
         taken.append(seconds_of(call, device))
-    return statistics.median(taken[1:])
+    return median(taken[1:])
 
 
 def _unit(scheme: Scheme, size: int, elements: int) -> Unit:

@@ -4,7 +4,6 @@ import json
 import logging
 import os
 import resource
-import statistics
 import time
 from collections.abc import Callable, Iterable
 from pathlib import Path
@@ -14,6 +13,7 @@ import numpy as np
 
 from hpc_dl.core import resources
 from hpc_dl.core.arrays import Parameter, gpu_module, type_named
+from hpc_dl.core.averages import median
 from hpc_dl.core.launcher_env import RUN_DIR
 from hpc_dl.errors import DataError
 from hpc_dl.observe import step_times as record
@@ -127,7 +127,7 @@ class StepRecorder:
 
     def _write(self, parameters: tuple[Parameter, ...], device: Any) -> None:
         comm = self._group.comm
-        mine = [statistics.median(column) for column in zip(*self._steps[-STEPS:], strict=True)]
+        mine = [median(column) for column in zip(*self._steps[-STEPS:], strict=True)]
         busy = resources.cores() < 2 * comm.local_size
         step, compute, backward, memory, any_busy = slowest(
             comm, *mine, _most_memory(device), float(busy)

@@ -14,7 +14,6 @@ from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from itertools import islice
-from statistics import median_high
 from typing import Any, NamedTuple
 
 from hpc_dl.data.compression import open_stream
@@ -439,8 +438,9 @@ def _first_full_row(records: Sequence[CsvRecord]) -> int:
     """Return the index of the first record that spans the table, which a title does not."""
     width = _width(records)[0]
     regular = [record.cells for record in records if len(record.cells) == width]
-    span = median_high(map(_used, regular))
-    filled = median_high(sum(bool(cell.strip()) for cell in cells) for cells in regular)
+    middle = len(regular) // 2
+    span = sorted(map(_used, regular))[middle]
+    filled = sorted(sum(bool(cell.strip()) for cell in cells) for cells in regular)[middle]
     for number, (cells, *_) in enumerate(records):
         comment = cells[0].startswith("#") and len(cells) != width
         if _used(cells) >= span and 2 * sum(map(bool, cells)) >= filled and not comment:
