@@ -82,6 +82,7 @@ def main(arguments: list[str]) -> None:
 def _wait(worker: int, is_script: bool) -> tuple[int, bool]:
     """Forward signals to the worker. Return its exit status, and whether mpirun has ended it."""
     is_aborted, deadline = False, None
+    received: signal.struct_siginfo | None
     while True:
         if deadline is None:
             received = signal.sigwaitinfo(_AWAITED)

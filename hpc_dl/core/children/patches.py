@@ -56,7 +56,7 @@ def _patch_processes(module: ModuleType) -> None:
 
     @wraps(start)
     def start_process(process: Any) -> None:
-        target = getattr(process, "_target", None)
+        target: Any = getattr(process, "_target", None)
         name = f"{getattr(target, '__module__', '')}.{getattr(target, '__name__', '')}"
         method = getattr(process, "_start_method", None)
         method = method or sys.modules["multiprocessing"].get_start_method()
