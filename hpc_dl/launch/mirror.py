@@ -24,6 +24,8 @@ FILES, MANIFEST, WRITTEN = "files", "manifest", "written"
 NOTES = "notes"
 #: Among a mirror's own files: names its snapshot, from when it is complete until it is emptied.
 SOURCE = "source"
+#: Among a mirror's own files: the wrappers of the programs that do not follow links.
+PROGRAMS = "bin"
 #: These entries of a mirror have nothing to do with those of the project.
 PRIVATE = (HOME, "__pycache__")
 #: Begins the target of our links, which tells them from those that the job creates.
@@ -353,14 +355,18 @@ class Mirror:
             if link_target(temporary):  # Another process has just delivered it.
                 os.remove(temporary)
                 return
-            os.replace(temporary, self._destination(path, replaces))
+            os.replace(temporary, self._destination(path, replaces, temporary))
         if not _mode(place) or os.path.samestat(identity, os.lstat(place)):
             self.relink(path)
 
-    def _destination(self, path: str, replaces: bool) -> str:
+    def _destination(self, path: str, replaces: bool, entry: str = "") -> str:
         if not os.path.lexists(path) or (replaces and not os.path.isdir(path)):
             return path
         other = _beside(path)
+        if entry and os.path.isfile(path) and os.lstat(entry).st_mtime >= os.stat(path).st_mtime:
+            _duplicate(path, other)  # The last writer gets the name, as it would in the project.
+            self.snapshot.warn(f"the job has replaced {path}; the earlier version is {other}")
+            return path
         self.snapshot.warn(f"{path} was also created outside this job, whose version is {other}")
         return other
 
@@ -397,8 +403,9 @@ class Mirror:
             elif is_directory(entry) and (os.path.isdir(path) or path in self.snapshot.directories):
                 self._merge(entry, path, replaces)
             else:
-                may_replace = (replaces or "__pycache__" in path) and not is_directory(entry)
-                move(entry, self._destination(path, may_replace))
+                is_folder = is_directory(entry)
+                may_replace = (replaces or "__pycache__" in path) and not is_folder
+                move(entry, self._destination(path, may_replace, "" if is_folder else entry))
         os.rmdir(source)
 
 

@@ -34,6 +34,39 @@ MAX_NEIGHBORS = 2000
 INTERVAL, RATE = 1.0, 10
 #: An entry is left alone for this many looks, as it may be temporary, or in the hands of a rank.
 SETTLING_LOOKS = 5
+#: These programs would copy, move, pack or remove a link in place of the user's file.
+WRAPPED = ("cp", "find", "mv", "rm", "rsync", "tar")
+#: Runs the program of its own name on the targets of the mirror's links among its arguments.
+#: ``tar`` and ``find`` report paths, so they get the same arguments and are told to follow links.
+WRAPPER = r"""#!/bin/sh
+top=${0%/*/*/*} program=${0##*/} links=
+PATH=${PATH##*"${0%/*}":}
+for word do
+    shift
+    link=${word%/}
+    if [ -L "$link" ]; then
+        target=$(readlink -- "$link")
+        place=$(CDPATH= cd -P -- "$(dirname -- "$link")" && pwd -P)/${link##*/}
+        if [ "$place" = "$top${target#/.}" ]; then
+            links="$links$place
+"
+            case $program in tar | find) ;; *) word=${target#/.}${word#"$link"} ;; esac
+        fi
+    fi
+    set -- "$@" "$word"
+done
+[ -n "$links" ] || exec "$program" "$@"
+case $program in
+    tar) TAR_OPTIONS="--dereference $TAR_OPTIONS" exec tar "$@" ;;
+    find) exec find -H "$@" ;;
+esac
+"$program" "$@"
+code=$?
+printf %s "$links" | while IFS= read -r place; do
+    [ -e "$place" ] || [ -L "${place#"$top"}" ] || rm -f -- "$place"
+done
+exit $code
+"""
 
 
 class Keeper:
@@ -68,8 +101,7 @@ class Keeper:
             # The job's renames come first, since it may have reused their old names.
             for path, inode in sorted(looks, key=lambda x: not self.mirror.target(x[0])):
                 is_new = not inode and path not in self._linked
-                # A rank that has just made a directory there is about to make it here.
-                needed = SETTLING_LOOKS if not is_new else 2 if os.path.isdir(path) else 1
+                needed = 1 if is_new else SETTLING_LOOKS
                 if is_idle or looks[path, inode] >= needed:
                     with suppress(OSError):
                         self._mend(path, is_idle)
@@ -246,6 +278,10 @@ def _fill(snapshot: mirror.Snapshot, top: str) -> None:
             os.symlink(os.path.relpath(target, os.path.dirname(path)), top + path)
         for source, name in ((LIBRARY, LIBRARY), (READER, "sitecustomize.py")):
             shutil.copyfile(os.path.join(snapshot.folder, source), os.path.join(own, name))
+        os.makedirs(os.path.join(own, mirror.PROGRAMS), exist_ok=True)
+        for name in filter(shutil.which, WRAPPED):
+            _write(os.path.join(own, mirror.PROGRAMS, name), WRAPPER.encode())
+            os.chmod(os.path.join(own, mirror.PROGRAMS, name), 0o700)
         _write(os.path.join(own, mirror.SOURCE), os.fsencode(snapshot.folder))
     except OSError:
         _clear(top)

@@ -2,7 +2,8 @@
 
 The working directory, ``__file__`` and the imported modules lie in the mirror, so Python, native
 code and other programs all see the same files. An audit hook prepares each operation that changes
-the mirror, so that it takes effect in the project; see `hpc_dl.launch.mirror`.
+the mirror, so that it takes effect in the project; see `hpc_dl.launch.mirror`. The functions of
+`os` that do not follow links are wrapped, so that the mirror's links pass for their targets.
 
 A mirror holds a copy of this file as ``sitecustomize.py``, through which it reaches the Python
 processes that a rank starts. Those may belong to another environment, so this file must run on
@@ -16,7 +17,7 @@ from importlib import machinery
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from typing import Any, List, Optional, Sequence, Set, Tuple
+    from typing import Any, Callable, List, Optional, Sequence, Set, Tuple
 if TYPE_CHECKING or __package__:
     from hpc_dl.launch import mirror
 else:
@@ -25,6 +26,71 @@ else:
 #: These name the snapshot's directory and its mirror in a job.
 VARIABLE, MIRROR = "HPC_DL_SNAPSHOT", "HPC_DL_MIRROR"
 _WRITES = os.O_WRONLY | os.O_RDWR | os.O_CREAT
+
+
+class _Wrapper:
+    """Replaces a built-in function. Like that, it is pickled by name and never becomes a method."""
+
+    def __init__(self, module: str, original: "Any", call: "Callable[..., Any]") -> None:
+        self.__wrapped__, self._call = original, call
+        self.__name__ = self.__qualname__ = original.__name__
+        self.__doc__, self.__module__ = original.__doc__, module
+
+    def __call__(self, *arguments: "Any", **options: "Any") -> "Any":
+        return self._call(self.__wrapped__, *arguments, **options)
+
+    def __reduce__(self) -> str:
+        return str(self.__name__)
+
+
+class _Entry:
+    """An `os.DirEntry` for one of the mirror's links, which describes the link's target."""
+
+    def __init__(self, entry: "Any", target: str) -> None:
+        self.name, self.path, self._target = entry.name, entry.path, target
+
+    def __fspath__(self) -> "Any":
+        return self.path
+
+    def stat(self, *, follow_symlinks: bool = True) -> os.stat_result:
+        return os.stat(self._target, follow_symlinks=follow_symlinks)
+
+    def inode(self) -> int:
+        return os.lstat(self._target).st_ino
+
+    def is_symlink(self) -> bool:
+        return os.path.islink(self._target)
+
+    def is_junction(self) -> bool:
+        return False
+
+    def is_dir(self, *, follow_symlinks: bool = True) -> bool:
+        return os.path.isdir(self._target) and (follow_symlinks or not self.is_symlink())
+
+    def is_file(self, *, follow_symlinks: bool = True) -> bool:
+        return os.path.isfile(self._target) and (follow_symlinks or not self.is_symlink())
+
+
+class _Listing:
+    """The result of `os.scandir` for a mirrored directory."""
+
+    def __init__(self, entries: "List[Any]") -> None:
+        self._entries = iter(entries)
+
+    def __iter__(self) -> "_Listing":
+        return self
+
+    def __next__(self) -> "Any":
+        return next(self._entries)
+
+    def __enter__(self) -> "_Listing":
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        self._entries = iter([])
 
 
 class Reader:
@@ -45,9 +111,6 @@ class Reader:
             "os.rename": self._rename,
             "shutil.rmtree": self._rmtree,
             "sqlite3.connect": self._connect_database,
-            "os.walk": self._walk,
-            "pathlib.Path.rglob": self._search,
-            "pathlib.Path.glob": self._glob,
         }
 
     def find(self, path: str) -> "Optional[str]":
@@ -250,23 +313,10 @@ class Reader:
                 "path that does not lead through the snapshot"
             )
 
-    def _mkdir(self, name: "Any", mode: int, dir_fd: int) -> None:
-        path, is_inside, is_whole = self._locate(name) if dir_fd == -1 else ("", False, False)
-        if not is_inside or path in self.snapshot.directories:
-            return
-        if is_whole and self.mirror.holds(os.path.dirname(path)):
-            if self.mirror.target(path) and not os.path.lexists(path):
-                os.remove(self.top + path)  # The entry was removed outside the mirror.
-            os.makedirs(os.path.dirname(path), exist_ok=True)
-            try:
-                os.mkdir(path, mode)
-            except FileExistsError:
-                self.mirror.link(path)
-            else:
-                # Of several ranks, this one goes on to create an empty directory in the mirror.
-                # That is replaced by a link before the next rank's attempt, or at its first use.
-                return
-        self._connect(path)
+    def _mkdir(self, name: "Any", _mode: int, dir_fd: int) -> None:
+        path, is_inside, _ = self._locate(name) if dir_fd == -1 else ("", False, False)
+        if is_inside:
+            self._connect(path)
 
     def _remove(self, name: "Any", dir_fd: int) -> None:
         path, is_inside = self._whole(name, dir_fd)
@@ -344,32 +394,94 @@ class Reader:
                 self.mirror.link(old)
                 raise RuntimeError(f"cannot move {old}: {error}") from error
 
-    def _walk(self, top: "Any", _down: bool, _error: "Any", follows_links: bool) -> None:
-        if not follows_links:
-            self._search(top)
+    # --- functions that do not follow links ---------------------------------------------------
 
-    def _glob(self, top: "Any", pattern: "Any") -> None:
-        if "**" in str(pattern):
-            self._search(top)
+    def _plainly(self, function: "Any", *arguments: "Any", **options: "Any") -> "Any":
+        """Call a function, for which the mirror's links are ordinary links."""
+        thread = _thread.get_ident()
+        if thread in self._busy:
+            return function(*arguments, **options)
+        self._busy.add(thread)
+        try:
+            return function(*arguments, **options)
+        finally:
+            self._busy.discard(thread)
 
-    def _search(self, top: "Any", _pattern: "Any" = None) -> None:
-        """Warn of a recursive search that will not enter some directories, since they are links."""
-        path, is_inside, is_whole = self._locate(top)
-        if not (self._is_first and is_inside and is_whole and path in self.snapshot.directories):
-            return
-        if path not in self._checked:
-            self._checked.add(path)
-            folders = (x for x in self.snapshot.directories if mirror.is_below(x, path))
-            paths = (os.path.join(x, name) for x in folders for name in mirror.list_names(x))
-            skipped = [x for x in paths if self.mirror.target(x) and mirror.is_directory(x)]
-            skipped = [x for x in skipped if not os.path.basename(x).startswith(".")]
-            if skipped:
-                self.snapshot.warn(
-                    f"the job searches {path} recursively, which skips "
-                    f"{mirror.enumerate_paths(self.top + x for x in skipped)}: in the code "
-                    "snapshot, these directories are links. Search them by name, or submit with "
-                    "--no-snapshot"
-                )
+    def _applies(self, arguments: "Sequence[Any]", options: "Any") -> bool:
+        """Return whether a call is the script's, and begins with an ordinary path."""
+        is_path = bool(arguments) and isinstance(arguments[0], (str, bytes, os.PathLike))
+        has_base = options.get("dir_fd", options.get("src_dir_fd")) is not None
+        return is_path and not has_base and _thread.get_ident() not in self._busy
+
+    def _target(self, name: "Any") -> str:
+        """Return the target of one of the mirror's links, and "" for a copy of such a link."""
+        target = mirror.link_target(os.fsdecode(name))
+        return target if target and self._locate(name, True) == (target, True, True) else ""
+
+    def _on_target(self, function: "Any", *arguments: "Any", **options: "Any") -> "Any":
+        if self._applies(arguments, options):
+            target = self._plainly(self._target, arguments[0])
+            if target:
+                is_bytes = isinstance(arguments[0], bytes)
+                arguments = (os.fsencode(target) if is_bytes else target, *arguments[1:])
+        return function(*arguments, **options)
+
+    def _stat(self, function: "Any", *arguments: "Any", **options: "Any") -> "Any":
+        if options.get("follow_symlinks", True):
+            return function(*arguments, **options)
+        return self._on_target(function, *arguments, **options)
+
+    def _scandir(self, function: "Any", path: "Any" = None) -> "Any":
+        listing, folder = function(path), os.curdir if path is None else path
+        if not self._applies([folder], {}):
+            return listing
+        if not mirror.is_below(os.path.realpath(os.fsdecode(folder)), self.top):
+            return listing
+        with listing:
+            found = [(x, x.is_symlink() and self._plainly(self._target, x.path)) for x in listing]
+        return _Listing([_Entry(entry, target) if target else entry for entry, target in found])
+
+    def _create(self, function: "Any", *arguments: "Any", **options: "Any") -> "Any":
+        """Create an entry that must be new in the project itself, where other jobs compete."""
+        path = self._applies(arguments, options) and self._plainly(self._vacancy, arguments[0])
+        if not path:
+            return function(*arguments, **options)
+        try:
+            return function(path, *arguments[1:], **options)
+        finally:
+            self._plainly(self._connect, path)
+
+    def _vacancy(self, name: "Any") -> str:
+        """Return the project's path for a place in the mirror that is free or holds its link."""
+        path, is_inside = self._whole(name, None)
+        if not is_inside:
+            return ""
+        self._complete_rename(path)
+        if os.path.lexists(self.top + path) and self.mirror.target(path) != path:
+            return ""
+        os.makedirs(os.path.dirname(path), exist_ok=True)
+        return path
+
+    def _open_descriptor(self, function: "Any", *arguments: "Any", **options: "Any") -> "Any":
+        flags = arguments[1] if len(arguments) > 1 else options.get("flags", 0)
+        if flags & os.O_EXCL:
+            return self._create(function, *arguments, **options)
+        if flags & os.O_NOFOLLOW:
+            return self._on_target(function, *arguments, **options)
+        return function(*arguments, **options)
+
+    def _wrap_functions(self) -> None:
+        calls = {"stat": self._stat, "mkdir": self._create, "open": self._open_descriptor}
+        calls.update(dict.fromkeys(("lstat", "readlink", "link"), self._on_target))
+        for name, call in (*calls.items(), ("scandir", self._scandir)):
+            original = getattr(os, name)
+            wrapper = _Wrapper("os", original, call)
+            setattr(os, name, wrapper)
+            for functions in (os.supports_fd, os.supports_dir_fd, os.supports_follow_symlinks):
+                if original in functions:
+                    functions.add(wrapper)
+        # A resolved path leads to the project, and so outlives the mirror.
+        os.path.realpath = _Wrapper("posixpath", os.path.realpath, self._plainly)
 
     def install(self) -> None:
         """Make this process import from the mirror, and pass its changes on to the project."""
@@ -380,6 +492,7 @@ class Reader:
             sys.dont_write_bytecode = True
         if hasattr(sys, "addaudithook"):
             sys.addaudithook(self.audit)
+            self._wrap_functions()
 
 
 def installed() -> "Optional[Reader]":
@@ -416,6 +529,8 @@ def activate(reports: bool) -> "Optional[Reader]":
     if reader.snapshot.enters and os.getcwd() in reader.snapshot.directories:
         os.environ["PWD"] = top + os.getcwd()
         os.chdir(os.environ["PWD"])
+        programs = os.path.join(top, mirror.HOME, mirror.PROGRAMS)
+        os.environ["PATH"] = programs + os.pathsep + os.environ.get("PATH", os.defpath)
     reader.install()
     return reader
 

@@ -110,7 +110,7 @@ def start_keeper(run: str = "run") -> "subprocess.Popen[str]":
     program = Path(run, snapshot.FOLDER, mirror_keeper.KEEPER).absolute()
     command = [sys.executable, "-IS", str(program), os.path.abspath(run)]
     pipes: dict[str, Any] = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
-    return subprocess.Popen(command, text=True, **pipes)
+    return subprocess.Popen(command, text=True, env={**os.environ, "PATH": PATH}, **pipes)
 
 
 @contextmanager
@@ -386,7 +386,8 @@ print(os.path.isfile("../neighbor/../work/trials.db"))
 os.remove("trials.db")
 libc.mkdir(b"native", 0o777); os.write(libc.creat(b"native/a", 0o666), b"6")
 os.write(libc.creat(b"weights", 0o666), b"7")
-subprocess.run("echo 8 >shell; sed -i s/0/9/ edited.yaml; mv renamed other", shell=True, check=True)
+subprocess.run("echo 8 >shell; sed -i s/0/9/ edited.yaml", shell=True, check=True)
+libc.rename(b"renamed", b"other")
 subprocess.run(["mv", "top", "top.1"], check=True); Path("top").write_text("again")
 shutil.move("new/a", "taken"); shutil.move("log", "old"); os.rename("lib", "package")
 print(sorted(set(os.listdir()) - {"run", ".hpc-dl", "calls"}))
@@ -461,7 +462,7 @@ def test_the_keeper_passes_changes_both_ways_and_never_deletes(project: Path) ->
     assert [found[name] for name in ("made/a", "shared/a", "shared/b", "kept/a")] == [*"123", ""]
     assert {text for name, text in found.items() if name.startswith("both")} == {"job", "other"}
     notes = "\n".join(snapshot.describe_gaps(project / "run", is_active=False))
-    assert "both was also created" in notes
+    assert re.search("both was also created|replaced .*both;", notes)
     assert "link to" in notes
     assert keeper.close(0)
     assert not (inside / "train.py").exists()
@@ -488,7 +489,7 @@ print([os.wait()[1] for _ in range(4)])
 
 
 def test_what_the_job_still_sees_is_named_in_the_log_and_the_status(project: Path) -> None:
-    script = f"import os; list(os.walk('.')); print(open('{project}/a.yaml').read())"
+    script = f"print(open('{project}/a.yaml').read())"
     names = ["a.yaml", "prompts/first.txt", "data/prepare.py"]
     create(project, {"train.py": script} | dict.fromkeys(names, "v1"))
     submit("train.py")
@@ -497,7 +498,7 @@ def test_what_the_job_still_sees_is_named_in_the_log_and_the_status(project: Pat
     visible = "data/prepare.py, prompts/first.txt have changed since the submission, and the job"
     assert visible in " ".join(hpc_dl("status", "run").output.split())
     log, status = start().stderr, " ".join(hpc_dl("status", "run").output.split())
-    for text in (visible, f"reads the current {project}/a.yaml", "recursively, which skips"):
+    for text in (visible, f"reads the current {project}/a.yaml"):
         assert (text in log, text in status) == (True, True)
 
 
@@ -578,3 +579,77 @@ def test_a_template_without_the_supervisor_has_a_mirror_too(project: Path) -> No
     variables = {"PATH": PATH, "HPC_DL_MONITOR": "0"}
     subprocess.run(["bash", "run/job.sbatch"], env=variables, capture_output=True, timeout=240)
     assert (project / "out").read_text() == "v1"
+
+
+#: Uses functions and programs that treat links specially, and prints what they yield.
+LINK_AWARE = """\
+import os, pickle, shutil, subprocess, tarfile
+from pathlib import Path
+def shell(command):
+    print(sorted(subprocess.check_output(command, shell=True).split()))
+def save(name):
+    os.mkdir(name); Path(name, "w").write_text(name)
+for top in ("pets", "alias"):
+    for down in (True, False):
+        print(sorted(name for *_, names in os.walk(top, down) for name in names))
+print(sorted(x.name for x in Path(__file__).parent.rglob("*.jpg")))
+print(os.readlink("latest"), Path("latest").is_symlink(), Path("data").is_symlink())
+print(pickle.loads(pickle.dumps(os.stat)) is os.stat, os.path.realpath("data").count(".hpc-dl"))
+shutil.copytree("pets", "data/copy", symlinks=True)
+save("packed")
+with tarfile.open("a.tar", "w") as archive:
+    archive.add("packed")
+shell("tar cf b.tar packed; tar tf a.tar; tar tf b.tar; rm a.tar b.tar; find data -type f")
+os.link("packed/w", "first"); Path("second").write_text("2"); os.link("second", "third")
+os.remove("second")
+save("a b"); save("moved"); save("removed")
+shell("cp -r 'a b' best; mv moved data; rm -r removed; ls")
+shutil.rmtree("a b"); save("moved"); os.mkdir("removed")
+os.close(os.open("lock", os.O_CREAT | os.O_EXCL))
+os.mkdir("entered"); os.chdir("entered"); Path("a").write_text("1"); print(os.listdir())
+print(os.path.exists("../lock"))
+"""
+
+
+def test_the_links_of_the_mirror_pass_for_their_targets(
+    project: Path, tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    names = ["pets/set.yaml", "pets/cat/meta.yaml", "pets/cat/1.jpg", "pets/dog/2.jpg", "data/x"]
+    control, subject = tmp_path_factory.mktemp("control"), tmp_path_factory.mktemp("subject")
+    for folder in (control, subject):
+        create(folder, dict.fromkeys(names, "0") | {"train.py": LINK_AWARE})
+        (folder / "latest").symlink_to("data")
+        (folder / "alias").symlink_to("pets")
+    create(control, {"calls": "0", "run/x": ""})  # The submission creates these.
+    monkeypatch.chdir(control)
+    expected = python("train.py").stdout
+    monkeypatch.chdir(subject)
+    submit("train.py")
+    done = start()
+    assert (done.stdout, done.stderr) == (expected, "")
+    assert tree(subject) | {"calls": "0"} == tree(control)
+
+
+def test_removing_a_copy_of_a_link_keeps_its_target(project: Path) -> None:
+    script = """\
+import os, shutil
+os.system("cp -r lib data/copy")
+shutil.rmtree("data/copy/assets", ignore_errors=True)
+os.system("rm -r data/copy/*")
+"""
+    create(project, {"train.py": script, "lib/a.py": "", "lib/assets/a": "1", "data/x": ""})
+    submit("train.py")
+    start()
+    assert (project / "lib/assets/a").read_text() == "1"
+
+
+def test_the_last_version_that_a_killed_job_wrote_gets_the_name(project: Path) -> None:
+    create(project, {"train.py": "", "model": "old"})
+    os.utime("model", (0, 0))
+    submit("train.py")
+    with job(is_killed=True) as variables:
+        inside = Path(variables["HPC_DL_MIRROR"] + str(project))
+        (inside / "model.tmp").write_text("new")  # Native code saves like this, unseen by Python.
+        (inside / "model.tmp").replace(inside / "model")
+    with job():
+        assert (project / "model").read_text() == "new"
