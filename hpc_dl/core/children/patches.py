@@ -19,6 +19,7 @@ from contextlib import suppress
 from functools import cache, partial, wraps
 from types import FrameType, ModuleType
 from typing import Any
+from weakref import WeakValueDictionary
 
 from hpc_dl.core import processes, stop_requests
 from hpc_dl.core.import_hooks import hide_frame, when_imported
@@ -76,6 +77,7 @@ def _patch_processes(module: ModuleType) -> None:
         try:
             start(process)
             process._popen.hpc_dl_is_protected = True
+            _protected_workers()[process.pid] = process._popen
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
@@ -98,6 +100,29 @@ def _patch_terminate(module: ModuleType) -> None:
         popen.kill()
 
     kind.terminate = terminate_process
+
+
+@cache
+def _protected_workers() -> "WeakValueDictionary[int, Any]":
+    """Return the workers by process ID, and make this process's own SIGTERM terminate them.
+
+    A worker cannot tell who has sent the signal, and a script that sends it waits for the exit.
+    """
+    workers: WeakValueDictionary[int, Any] = WeakValueDictionary()
+    module: Any = os
+    send = module.kill
+
+    @wraps(send, assigned=("__name__", "__qualname__", "__doc__"))
+    def kill(pid: int, number: int, /) -> None:
+        popen = workers.get(pid) if number == signal.SIGTERM else None
+        if popen is not None and popen.returncode is None:
+            popen.terminate()
+        else:
+            send(pid, number)
+
+    kill.__module__ = "os"  # Pickle looks for it there.
+    module.kill = kill
+    return workers
 
 
 class _Unblock:

@@ -73,12 +73,14 @@ def test_one_rank_of_a_node_polls_and_another_takes_over(tmp_path: Path) -> None
 
 #: `slurm` signals the rank and all of its descendants, the innermost first.
 PRELUDE = """
-import concurrent.futures, multiprocessing, os, signal, subprocess, sys, threading, time
+import concurrent.futures, contextlib, multiprocessing, os, posix, signal, subprocess, sys, time
 from hpc_dl.checkpoint.stop import StopWatcher
-from hpc_dl.core.processes import descendants, send_signal
+from hpc_dl.core.processes import descendants
 
 def slurm():
-    send_signal([*descendants(os.getpid())[::-1], os.getpid()], signal.SIGTERM)
+    for pid in [*descendants(os.getpid())[::-1], os.getpid()]:
+        with contextlib.suppress(ProcessLookupError):
+            posix.kill(pid, signal.SIGTERM)  # With os.kill, it would count as the rank's own.
 
 def blocked():
     return signal.pthread_sigmask(signal.SIG_BLOCK, [])
@@ -128,6 +130,17 @@ print(other.exitcode, watcher.reason_to_stop(0))
 """
     done = run(tmp_path, body)
     assert (done.returncode, done.stdout, done.stderr) == (0, "0 on SIGTERM\n", "")
+
+
+def test_the_ranks_own_sigterm_ends_a_worker(tmp_path: Path) -> None:
+    body = """
+with concurrent.futures.ProcessPoolExecutor(1, multiprocessing.get_context("fork")) as executor:
+    worker = executor.submit(os.getpid).result()
+    task = executor.submit(time.sleep, 30)
+    os.kill(worker, signal.SIGTERM)  # as psutil's terminate() does
+    print(type(task.exception()).__name__)
+"""
+    assert run(tmp_path, body).stdout == "BrokenProcessPool\n"
 
 
 def test_a_loader_outlives_slurms_signal(tmp_path: Path) -> None:
