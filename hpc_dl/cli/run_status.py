@@ -26,7 +26,7 @@ from hpc_dl.cli.run_health import (
 from hpc_dl.core.files import replace_file
 from hpc_dl.core.json_lines import parse_object, read_tails
 from hpc_dl.core.processes import start_time
-from hpc_dl.core.text import plural
+from hpc_dl.core.text import abridged, plural
 from hpc_dl.errors import DataError, LaunchError, OptionError
 from hpc_dl.health import ledger
 from hpc_dl.health.records import FOLDER as HEALTH
@@ -207,7 +207,7 @@ def last_error(log: Path) -> str:
             errors = _ERROR.findall(text) or _SLURM_ERROR.findall(text)
     except OSError as error:
         return f"{log}: {error.strerror}"
-    return errors[-1][:200] if errors else ""
+    return abridged(errors[-1]) if errors else ""
 
 
 def progress(folder: Path, running: bool) -> str:

@@ -24,6 +24,16 @@ def shortened(names: Sequence[object], most: int = 5) -> str:
     return ", ".join(map(str, names[:most])) + more
 
 
+def abridged(error: str, limit: int = 1000) -> str:
+    """Shorten an error in the middle, because it starts with the cause and ends with the remedy.
+
+    >>> abridged("cause, details, details, remedy", 17)
+    'cause, ... remedy'
+    """
+    half = (limit - len(" ... ")) // 2
+    return error if len(error) <= limit else f"{error[:half]} ... {error[-half:]}"
+
+
 def list_ranks(ranks: Sequence[int], limit: int | None = None) -> str:
     """Return the word "rank" or "ranks" with the numbers, of which at most ``limit`` are shown.
 

@@ -15,6 +15,7 @@ from typing import Literal
 
 from hpc_dl.core.launcher_env import ROSTER, RankPlacement, find_place
 from hpc_dl.core.stop_requests import StopRequests, defer_signal
+from hpc_dl.core.text import abridged
 from hpc_dl.health.threads import start_hidden
 from hpc_dl.launch.protocol import TRACEBACK_LIMIT, ExitReport
 
@@ -137,4 +138,4 @@ def _record_error(report: ExitReport, path: Path) -> None:
         with suppress(OSError):
             flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
             with open(os.open(path.with_name("error"), flags, 0o600), "w") as file:
-                json.dump(fields | {"summary": report.summary.partition("\n")[0][:300]}, file)
+                json.dump(fields | {"summary": abridged(report.summary.partition("\n")[0])}, file)

@@ -1,5 +1,6 @@
 """What people type after `submit` and `resume` is accepted, or refused without leaving a trace."""
 
+import json
 import re
 from pathlib import Path
 from shutil import copytree
@@ -7,6 +8,8 @@ from shutil import copytree
 import pytest
 
 from hpc_dl.cli.run_status import last_error
+from hpc_dl.launch import outcome
+from hpc_dl.launch.protocol import ExitReport
 from hpc_dl.launch.slurm import record
 from hpc_dl.launch.slurm.render import templates
 from unit.launch.test_slurm_submission import here, hpc_dl, write_history  # noqa: F401
@@ -180,6 +183,16 @@ def test_a_terminated_peer_is_not_the_last_error(tmp_path: Path) -> None:
     first = "srun: error: n1: task 0: Bus error"
     (tmp_path / "log").write_text(f"{first}\nsrun: error: n2: task 1: Terminated\n")
     assert last_error(tmp_path / "log") == first
+
+
+def test_a_long_error_keeps_the_remedy_at_its_end(tmp_path: Path) -> None:
+    error = f"CheckpointError: {'word ' * 1000}set HPC_DL_CONTINUE_FROM=/{'long/' * 40}"
+    (tmp_path / "log").write_text(error)
+    outcome._record_error(ExitReport(1, error), tmp_path / "outcome")
+    recorded = json.loads((tmp_path / "error").read_text())["summary"]
+    for shown in (last_error(tmp_path / "log"), recorded):
+        assert (shown[:100], shown[-250:]) == (error[:100], error[-250:])
+        assert len(shown) <= 1000
 
 
 def test_hydras_arguments_need_no_dashes(project: Path) -> None:
