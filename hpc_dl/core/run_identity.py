@@ -161,8 +161,17 @@ def may_continue(path: Path, author: Author, this: Author) -> bool:
 
 
 def may_load(author: Author, this: Author) -> bool:
-    """Return whether a run may load what it may not continue: another script, such as a test."""
-    return author.run_id != this.run_id and author.words[0] != this.words[0]
+    """Return whether a job may load what it may not continue, as an evaluation does.
+
+    Another run of the same script may not, because it could present the result as its own.
+    """
+    return author.run_id != this.run_id and (not this.run or author.words[0] != this.words[0])
+
+
+def accept(path: Path) -> None:
+    """Let this process continue from the checkpoints below a path, whoever has saved them."""
+    accepted = filter(None, (os.environ.get(CONTINUE_FROM), os.path.abspath(path)))
+    os.environ[CONTINUE_FROM] = os.pathsep.join(accepted)
 
 
 def describe_refusal(path: Path, author: Author, this: Author) -> str:
@@ -178,8 +187,8 @@ def describe_refusal(path: Path, author: Author, this: Author) -> str:
         how = f"set {option}"
     return (
         f"{_real(path)} was saved by {author}, and {relation}. To keep the runs apart, save in "
-        f"os.environ['{RUN_DIR}'], or move those checkpoints away. To continue from them, and "
-        f"replace them, {how}"
+        f"os.environ['{RUN_DIR}'], or move those checkpoints away. To load them, and replace "
+        f"them with any new ones, {how}"
     )
 
 

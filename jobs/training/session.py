@@ -18,6 +18,7 @@ from hpc_dl.checkpoint.lock import Lock
 from hpc_dl.checkpoint.model_metadata import write_classes
 from hpc_dl.checkpoint.tracked import TrackedObjects
 from hpc_dl.comm.protocol import FaultTolerant
+from hpc_dl.core import run_identity
 from hpc_dl.core.launcher_env import scheduled_job
 from hpc_dl.errors import OptionError, TrainingDivergedError
 from hpc_dl.jobs.training import membership
@@ -511,6 +512,8 @@ def find_run_folder(
         _write_options(folder, options)
     if changed:
         log.warning("%s resumes with %s", folder, changed)
+    # The options have decided which run this is, however the command was spelled or started.
+    run_identity.accept(folder / CHECKPOINTS)
     return RunFolder(folder, complete=False, options=options)
 
 

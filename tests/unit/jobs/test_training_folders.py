@@ -39,6 +39,16 @@ def test_without_a_folder_the_newest_run_with_the_same_options_is_resumed() -> N
     assert begin() != first
 
 
+def test_a_submitted_job_resumes_a_named_folder_with_other_options(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("HPC_DL_CONTINUE_FROM", "")
+    for epochs in (3, 4):
+        monkeypatch.setenv("HPC_DL_RUN_DIR", str(tmp_path / f"submitted-{epochs}"))
+        monkeypatch.setattr("sys.argv", ["job.py", "--run-dir=out", f"--epochs={epochs}"])
+        assert begin(Path("out"), epochs=epochs).samefile("out")
+
+
 def test_a_run_that_another_job_uses_is_not_resumed() -> None:
     first = begin()
     with Checkpointer(first / CHECKPOINTS):

@@ -126,12 +126,18 @@ def test_the_released_ways_of_continuing_work(
     assert train() == 4
 
 
-def test_another_script_may_load_but_not_save(enter: Enter) -> None:
+@pytest.mark.parametrize("is_submitted", [True, False])
+def test_another_script_or_a_job_without_a_run_may_load_but_not_save(
+    enter: Enter, is_submitted: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     submit("first")
     submit("test", script="evaluate.py")
     enter("first")
     train()
     enter("test")
+    if not is_submitted:
+        monkeypatch.delenv("HPC_DL_RUN_DIR")
+        monkeypatch.setattr(sys, "argv", ["train.py", "--evaluate"])
     with Checkpointer("checkpoints").track(state={"weights": np.ones(1)}) as checkpoint:
         assert checkpoint.restore() == 1
         for write in (checkpoint.step, checkpoint.save):
