@@ -18,6 +18,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from hpc_dl.core.json_lines import append_line, parse_object, read_log
+from hpc_dl.core.launcher_env import real_path
 from hpc_dl.health.instrumentation import FileEvent, observed, watch_files, watch_keras, watch_steps
 from hpc_dl.health.settings import run_directory
 from hpc_dl.launch.protocol import ExitWithMessage
@@ -65,7 +66,7 @@ class ResumeGuard:
             from hpc_dl.launch.slurm.supervisor import may_be_save
 
             self._may_be_save = may_be_save
-            folders = {os.getcwd(), str(run), *map(os.path.dirname, self._unread)}
+            folders = {real_path(os.curdir), str(run), *map(os.path.dirname, self._unread)}
             self._folders = tuple(os.path.join(folder, "") for folder in folders)
 
     def __call__(self, event: FileEvent) -> None:
@@ -81,7 +82,7 @@ class ResumeGuard:
             return
         if self._unread:
             self._written.add(event.path)
-            if os.path.realpath(event.path) in self._unread:
+            if real_path(event.path) in self._unread:
                 self._refuse(event)
         is_checkpoint = event.is_checkpoint or event.source in self._recorded
         is_checkpoint = is_checkpoint or _MANIFEST.fullmatch(event.path) is not None
@@ -94,9 +95,11 @@ class ResumeGuard:
         It need not be a known checkpoint: state may have any format, or come from another rank.
         """
         path = event.path
-        if os.path.realpath(path) in self._unread:
+        if real_path(path) in self._unread:
             return True
         if not event.is_checkpoint and not path.endswith("/manifest.json"):  # A Checkpointer's.
+            # The mirror of a code snapshot lies in a hidden directory, but is no cache.
+            path = path.removeprefix(os.environ.get("HPC_DL_MIRROR", ""))
             folder = next((one for one in self._folders if path.startswith(one)), "/")
             # Compilers and libraries keep their caches in hidden directories, such as ~/.triton.
             is_cache = "/." in path[len(folder) - 1 :] or (
@@ -106,16 +109,16 @@ class ResumeGuard:
             if is_cache or is_ours or not self._may_be_save(path):
                 return False
         try:
-            is_newer = os.path.isfile(path) and os.stat(path).st_mtime >= self._since
+            is_newer = os.path.isfile(event.path) and os.stat(event.path).st_mtime >= self._since
         except OSError:
             return False
-        return is_newer and path not in self._written
+        return is_newer and event.path not in self._written
 
     def _note_save(self, path: str) -> None:
         if path not in self._recorded:
             self._recorded.add(path)
             run = os.path.realpath(self._run)
-            self._record("saved", os.path.realpath(path), resumed=not self._unread, run=run)
+            self._record("saved", real_path(path), resumed=not self._unread, run=run)
         if self._unread and not self._has_warned:
             self._has_warned = True
             text = f"the script has started from scratch after a restart. {self._remedy()}"

@@ -14,8 +14,10 @@ from unittest.mock import Mock
 
 import pytest
 
+from hpc_dl.health.instrumentation import FileEvent, observed
 from hpc_dl.launch import mirror_keeper
 from hpc_dl.launch.mirror import Snapshot
+from hpc_dl.launch.resume_guard import ResumeGuard
 from hpc_dl.launch.slurm import record, snapshot
 from hpc_dl.launch.slurm.submission import submit_environment
 from hpc_dl.launch.snapshot_reader import Reader
@@ -653,3 +655,28 @@ def test_the_last_version_that_a_killed_job_wrote_gets_the_name(project: Path) -
         (inside / "model.tmp").replace(inside / "model")
     with job():
         assert (project / "model").read_text() == "new"
+
+
+def test_the_resume_guard_knows_a_save_by_its_path_in_the_project(
+    project: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def start_guard(name: str) -> tuple[ResumeGuard, Path]:
+        top = project / ".hpc-dl" / name
+        monkeypatch.setenv("HPC_DL_MIRROR", str(top))
+        (inside := Path(f"{top}{project}")).mkdir(parents=True)
+        return ResumeGuard(project, is_submitted=True, is_strict=True), inside
+
+    monkeypatch.setattr(observed, "steps", 1)
+    guard, inside = start_guard("first")
+    guard(FileEvent("write", str(inside / "last.pt"), "", True))
+    (project / "last.pt").touch()  # The keeper has delivered it.
+    guard, inside = start_guard("second")
+    for name in ("last.pt", "state.npz"):
+        (project / name).touch()
+        os.utime(project / name, (4e9, 4e9))
+        (inside / name).symlink_to(project / name)
+    overwrite = FileEvent("write", str(inside / "last.pt"), "", True)
+    with pytest.raises(SystemExit):
+        guard(overwrite)
+    guard(FileEvent("read", str(inside / "state.npz"), "", False))  # It is not a hidden cache.
+    guard(overwrite)
