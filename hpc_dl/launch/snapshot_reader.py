@@ -431,6 +431,17 @@ class Reader:
             return function(*arguments, **options)
         return self._on_target(function, *arguments, **options)
 
+    def _realpath(self, function: "Any", *arguments: "Any", **options: "Any") -> "Any":
+        """Resolve a path to the project also before it exists, so that all starts agree on it."""
+        resolved = self._plainly(function, *arguments, **options)
+        if self._applies(arguments, {}):
+            path, is_inside, _ = self._locate(resolved)
+            is_output = is_inside and not self.snapshot.is_hidden(path)
+            if is_output and not self._plainly(os.path.lexists, self.top + path):
+                top = os.fsencode(self.top) if isinstance(resolved, bytes) else self.top
+                return resolved[len(top) :]
+        return resolved
+
     def _scandir(self, function: "Any", path: "Any" = None) -> "Any":
         listing, folder = function(path), os.curdir if path is None else path
         if not self._applies([folder], {}):
@@ -454,7 +465,7 @@ class Reader:
     def _vacancy(self, name: "Any") -> str:
         """Return the project's path for a place in the mirror that is free or holds its link."""
         path, is_inside = self._whole(name, None)
-        if not is_inside:
+        if not (is_inside or (path and self.snapshot.in_project(path))):
             return ""
         self._complete_rename(path)
         if os.path.lexists(self.top + path) and self.mirror.target(path) != path:
@@ -480,8 +491,7 @@ class Reader:
             for functions in (os.supports_fd, os.supports_dir_fd, os.supports_follow_symlinks):
                 if original in functions:
                     functions.add(wrapper)
-        # A resolved path leads to the project, and so outlives the mirror.
-        os.path.realpath = _Wrapper("posixpath", os.path.realpath, self._plainly)
+        os.path.realpath = _Wrapper("posixpath", os.path.realpath, self._realpath)
 
     def install(self) -> None:
         """Make this process import from the mirror, and pass its changes on to the project."""

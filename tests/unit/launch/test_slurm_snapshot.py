@@ -597,6 +597,8 @@ for top in ("pets", "alias"):
 print(sorted(x.name for x in Path(__file__).parent.rglob("*.jpg")))
 print(os.readlink("latest"), Path("latest").is_symlink(), Path("data").is_symlink())
 print(pickle.loads(pickle.dumps(os.stat)) is os.stat, os.path.realpath("data").count(".hpc-dl"))
+before = os.path.realpath("fresh/last"); os.makedirs(before)  # Lightning compares these.
+print(os.listdir("fresh"), os.path.realpath("fresh/last") == before)
 shutil.copytree("pets", "data/copy", symlinks=True)
 save("packed")
 with tarfile.open("a.tar", "w") as archive:
