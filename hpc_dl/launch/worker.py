@@ -30,7 +30,6 @@ from hpc_dl.core.framework_variables import (
     framework_variables,
     is_too_large_for_tf_config,
 )
-from hpc_dl.core.gpu_errors import explain_gpu_error
 from hpc_dl.core.launcher_env import (
     ELASTIC,
     EXPECTED_SIZE,
@@ -406,8 +405,12 @@ def _describe_error(error: BaseException) -> ExitReport:
         return ExitReport(128 + signal.SIGINT, summarize(error))
     text = script.format_traceback(error)
     summary = summarize(error)
-    if explanation := explain_gpu_error("".join(traceback.format_exception_only(error))):
-        summary = f"{type(error).__name__}: {explanation}"
+    # The cause of the failure may also prevent an import.
+    with contextlib.suppress(ImportError, MemoryError, OSError):
+        from hpc_dl.core.gpu_errors import explain_gpu_error
+
+        if explanation := explain_gpu_error("".join(traceback.format_exception_only(error))):
+            summary = f"{type(error).__name__}: {explanation}"
     return ExitReport(1, summary, text[-protocol.TRACEBACK_LIMIT :])
 
 

@@ -724,9 +724,7 @@ class Supervisor:
             self.append("outcome", "end " + (answer or "the code snapshot cannot be read"))
         # Ranks that are still saving need the mirror. The next start completes what is cut short.
         with suppress(subprocess.TimeoutExpired):
-            keeper.communicate(
-                b"keep" if exit_code is None else b"", 5 if self.signalled else 3600
-            )
+            keeper.communicate(b"keep" if exit_code is None else b"", 5 if self.signalled else 3600)
         return exit_code
 
     def run_script(self) -> Optional[int]:
