@@ -119,7 +119,8 @@ class StopRequests:
         job = os.environ.get("SLURM_JOB_ID", "")
         self._address = f"\0hpc-dl-stop-{job}-{zlib.crc32(os.fsencode(path))}"
         self._link: socket.socket | None = None
-        self._received: set[int] = set()
+        self._received: dict[int, float] = {}
+        """The Unix time at which each signal was last noticed."""
         self._reader, self._writer = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         signal.set_wakeup_fd(self._writer, warn_on_full_buffer=False)
         os.register_at_fork(after_in_child=self._leave)
@@ -131,7 +132,10 @@ class StopRequests:
         # All ranks act at the same time, because a script's handler may call a collective.
         delay = self._interval + self._margin
         time.sleep(min(delay, max(0.0, min(requests.values()) + delay - time.time())))
-        if has_handler(os.getpid(), signal.SIGUSR1) and signal.SIGUSR1 not in self._read_signals():
+        # An earlier signal had another purpose, such as a stack dump.
+        noticed = self._read_signals().get(signal.SIGUSR1, 0.0)
+        has_arrived = noticed > min(requests.values()) - SIGNAL_TIMEOUT
+        if has_handler(os.getpid(), signal.SIGUSR1) and not has_arrived:
             delivered.update(requests)
             os.kill(os.getpid(), signal.SIGUSR1)
 
@@ -196,9 +200,9 @@ class StopRequests:
                 signal.set_wakeup_fd(found)
         return found == self._writer
 
-    def _read_signals(self) -> set[int]:
+    def _read_signals(self) -> dict[int, float]:
         with suppress(OSError):
-            self._received.update(os.read(self._reader, 1 << 16))
+            self._received.update(dict.fromkeys(os.read(self._reader, 1 << 16), time.time()))
         return self._received
 
     def _read_requests(self) -> dict[int, float]:

@@ -11,10 +11,13 @@ no module that a script might shadow.
 import errno
 import os
 import stat
+import time
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from typing import Callable, Dict, Iterable, List, Set, Tuple
+    from typing import Callable, Dict, Iterable, List, Set, Tuple, TypeVar
+
+    T = TypeVar("T")
 
 #: The directory of the mirrors in a project, and of a mirror's own files in the mirror.
 HOME = ".hpc-dl"
@@ -22,6 +25,8 @@ HOME = ".hpc-dl"
 FILES, MANIFEST, WRITTEN = "files", "manifest", "written"
 #: In a snapshot: the warnings of its jobs, one per line.
 NOTES = "notes"
+#: Beside a snapshot: the edits of files that the job has overwritten.
+REPLACED = "replaced"
 #: Among a mirror's own files: names its snapshot, from when it is complete until it is emptied.
 SOURCE = "source"
 #: Among a mirror's own files: the wrappers of the programs that do not follow links.
@@ -30,6 +35,22 @@ PROGRAMS = "bin"
 PRIVATE = (HOME, "__pycache__")
 #: Begins the target of our links, which tells them from those that the job creates.
 _MARK = "/."
+#: The errors that may pass and the seconds to wait for that, as in `hpc_dl.core.retries`.
+TRANSIENT = (errno.EIO, errno.ESTALE, errno.ESHUTDOWN, errno.ENOTCONN, errno.EDQUOT, errno.ENOSPC)
+RETRY_SECONDS = 120
+
+
+def retry(operation: "Callable[[], T]") -> "T":
+    """Return the result of file operations, which are repeated during a brief fault."""
+    waited, pause = 0.0, 0.25
+    while True:
+        try:
+            return operation()
+        except OSError as error:
+            if error.errno not in TRANSIENT or waited >= RETRY_SECONDS:
+                raise
+        time.sleep(pause)
+        waited, pause = waited + pause, min(2 * pause, 10.0)
 
 
 def read(path: str) -> bytes:
@@ -94,7 +115,7 @@ class Snapshot:
         self.folder = folder
         *words, last = os.fsdecode(read(manifest or os.path.join(folder, MANIFEST))).split("\0")
         if last != "end" or len(words) % 3:
-            raise OSError(errno.EIO, "its manifest is damaged")
+            raise OSError(errno.EINVAL, "its manifest is damaged")
         self.records = [(words[n], words[n + 1], words[n + 2]) for n in range(0, len(words), 3)]
         if not manifest:
             written = self.written()
@@ -272,13 +293,16 @@ class Mirror:
             snapshot.has_changed(path) if path in snapshot.files else snapshot.is_hidden(path)
         )
         if is_unseen and os.path.isfile(path) and path not in snapshot.written():
-            backup, edited = snapshot.copy_of(path) + ".replaced", read(path)
-            os.makedirs(os.path.dirname(backup), exist_ok=True)
-            try:
-                with open(backup, "xb") as file:
-                    file.write(edited)
-            except FileExistsError:  # Another rank has saved it.
+            # It must outlive the snapshot, which `resume --code current` replaces.
+            kept = os.path.join(os.path.dirname(snapshot.folder), REPLACED)
+            backup = f"{kept}{path}.{checksum(path)}"
+            if os.path.exists(backup):  # Another rank has saved it.
                 return
+            os.makedirs(os.path.dirname(backup), exist_ok=True)
+            temporary = _beside(backup)
+            with open(temporary, "wb") as file:
+                file.write(read(path))
+            os.replace(temporary, backup)
             snapshot.warn(
                 f"the job changes {path}, which was edited after the submission; the edited "
                 f"version is kept as {backup}"

@@ -37,26 +37,38 @@ SETTLING_LOOKS = 5
 #: These programs would copy, move, pack or remove a link in place of the user's file.
 WRAPPED = ("cp", "find", "mv", "rm", "rsync", "tar")
 #: Runs the program of its own name on the targets of the mirror's links among its arguments.
-#: ``tar`` and ``find`` report paths, so they get the same arguments and are told to follow links.
+#: A program that records or matches paths gets the same arguments, and is told to follow links.
 WRAPPER = r"""#!/bin/sh
 top=${0%/*/*/*} program=${0##*/} links=
 PATH=${PATH##*"${0%/*}":}
+mode=$program left=$#
+case $program:" $* " in cp:*" --parents "*) mode=parents ;; esac
 for word do
     shift
-    link=${word%/}
+    link=${word%/} left=$((left - 1))
+    if [ "$mode" = mv ] && [ $left -gt 0 ] && [ -d "$link" ] && [ ! -L "$link" ]; then
+        place=$(CDPATH= cd -P -- "$link" && pwd -P)
+        if [ "${place#"$top"/}" != "$place" ] && [ -n "$(find "$place" -lname '/./*')" ]; then
+            echo "hpc-dl: mv cannot move $link, which is part of the code snapshot; use" \
+                "Python's os.rename, or submit with --no-snapshot" >&2
+            exit 1
+        fi
+    fi
     if [ -L "$link" ]; then
         target=$(readlink -- "$link")
         place=$(CDPATH= cd -P -- "$(dirname -- "$link")" && pwd -P)/${link##*/}
         if [ "$place" = "$top${target#/.}" ]; then
             links="$links$place
 "
-            case $program in tar | find) ;; *) word=${target#/.}${word#"$link"} ;; esac
+            case $mode in cp | mv | rm) word=${target#/.}${word#"$link"} ;; esac
         fi
     fi
     set -- "$@" "$word"
 done
 [ -n "$links" ] || exec "$program" "$@"
-case $program in
+case $mode in
+    parents) exec cp "$@" -H ;;
+    rsync) exec rsync --copy-unsafe-links "$@" ;;
     tar) TAR_OPTIONS="--dereference $TAR_OPTIONS" exec tar "$@" ;;
     find) exec find -H "$@" ;;
 esac
@@ -311,6 +323,28 @@ def recover(run: str, folder: str, closes: bool = False) -> None:
                 keeper.close(0)
 
 
+def prepare(run: str, folder: str) -> Keeper:
+    """Build the mirror of a run or task from its snapshot, through a brief file system fault.
+
+    Raises:
+        OSError: The fault has lasted, or the snapshot is incomplete.
+    """
+
+    def attempt() -> Keeper:
+        recover(run, folder, closes=True)
+        snapshot = mirror.Snapshot(folder)
+        lost = restore_copies(snapshot)
+        if lost:
+            raise _PurgedError(f"has lost {mirror.enumerate_paths(lost)}, as in a purge")
+        return build(snapshot, run)
+
+    return mirror.retry(attempt)
+
+
+class _PurgedError(OSError):
+    """Files of a snapshot are missing, and have changed in the project."""
+
+
 def main(run: str) -> int:
     """Keep the mirror of a run or task, for the snapshot that holds this file."""
     for number in (signal.SIGTERM, signal.SIGUSR1, signal.SIGINT, signal.SIGHUP):
@@ -319,16 +353,15 @@ def main(run: str) -> int:
     started = time.time() - 1  # Some file systems round times down.
     remedy = "run `hpc-dl resume` with --code current to use the files as they are now"
     try:
-        recover(run, folder, closes=True)
-        snapshot = mirror.Snapshot(folder)
-        lost = restore_copies(snapshot)
-        if lost:
-            names = mirror.enumerate_paths(lost)
-            return _answer(f"the code snapshot has lost {names}, as in a purge; {remedy}")
-        keeper = build(snapshot, run)
+        keeper = prepare(run, folder)
+    except _PurgedError as error:
+        return _answer(f"the code snapshot {error}; {remedy}")
     except OSError as error:
+        if error.errno in mirror.TRANSIENT:
+            remedy = "run `hpc-dl resume` once the file system works again"
         return _answer(f"the code snapshot cannot be used ({error}); {remedy}")
-    changes, visible = snapshot.describe_changes(), snapshot.describe_visible_changes()
+    snapshot = keeper.snapshot
+    changes, visible = mirror.retry(snapshot.describe_changes), snapshot.describe_visible_changes()
     if changes:
         but = "" if snapshot.enters else ", but shell commands see the current files"
         mirror.say(f"{changes}; running the submitted code{but}")

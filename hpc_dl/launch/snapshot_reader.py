@@ -446,7 +446,11 @@ class Reader:
         listing, folder = function(path), os.curdir if path is None else path
         if not self._applies([folder], {}):
             return listing
-        if not mirror.is_below(os.path.realpath(os.fsdecode(folder)), self.top):
+        # Decided by name, so that the directories of a dataset cost no further request.
+        place = os.path.abspath(os.fsdecode(folder))
+        inner, snapshot = place[len(self.top) :] or os.sep, self.snapshot
+        is_alias = any(mirror.is_below(inner, alias) for alias in snapshot.aliases)
+        if not (mirror.is_below(place, self.top) and (inner in snapshot.directories or is_alias)):
             return listing
         with listing:
             found = [(x, x.is_symlink() and self._plainly(self._target, x.path)) for x in listing]
@@ -528,7 +532,7 @@ def activate(reports: bool) -> "Optional[Reader]":
     try:
         if not top:
             return _activate_earlier(folder, reports)  # type: ignore[no-any-return]
-        reader = Reader(top)
+        reader = mirror.retry(lambda: Reader(top))
     except OSError as error:
         raise LaunchError(
             f"the code snapshot cannot be read ({error}); run `hpc-dl resume` with --code current "

@@ -4,6 +4,7 @@ import os
 import shutil
 import tempfile
 from contextlib import suppress
+from itertools import count
 from pathlib import Path
 from types import TracebackType
 from typing import Self
@@ -24,6 +25,7 @@ class RunChanges:
         self._backup: Path | None = None
         #: For each replaced path, the place of its earlier content, if it had any.
         self._replaced: dict[Path, Path] = {}
+        self._numbers = count()
 
     def __enter__(self) -> Self:
         return self
@@ -34,10 +36,10 @@ class RunChanges:
         if self._backup is None:
             (self._run / "slurm").mkdir(parents=True, exist_ok=True)
             self._backup = Path(tempfile.mkdtemp(prefix=".before-", dir=self._run))
-        earlier = self._backup / str(len(self._replaced))
+        earlier = self._backup / str(next(self._numbers))
         with suppress(FileNotFoundError):
             path.rename(earlier)
-        self._replaced[path] = earlier
+        self._replaced.setdefault(path, earlier)  # Only its first content is restored.
         return path
 
     def remove(self, *names: str | Path) -> None:

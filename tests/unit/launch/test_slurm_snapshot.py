@@ -1,5 +1,6 @@
 """A job runs the code that was submitted, and otherwise behaves as it would without a snapshot."""
 
+import errno
 import json
 import os
 import re
@@ -15,7 +16,7 @@ from unittest.mock import Mock
 import pytest
 
 from hpc_dl.health.instrumentation import FileEvent, observed
-from hpc_dl.launch import mirror_keeper
+from hpc_dl.launch import mirror, mirror_keeper
 from hpc_dl.launch.mirror import Snapshot
 from hpc_dl.launch.resume_guard import ResumeGuard
 from hpc_dl.launch.slurm import record, snapshot
@@ -682,3 +683,46 @@ def test_the_resume_guard_knows_a_save_by_its_path_in_the_project(
         guard(overwrite)
     guard(FileEvent("read", str(inside / "state.npz"), "", False))  # It is not a hidden cache.
     guard(overwrite)
+
+
+def test_programs_keep_their_options_and_make_no_false_backup(project: Path) -> None:
+    script = """\
+import os
+print(os.system("cp -r --parents ckpt data") == 0, os.system("mv exp exp.bak") == 0)
+"""
+    names = ["ckpt/a", "data/x", "exp/config.yaml", "exp/weights"]
+    create(project, {"train.py": script} | dict.fromkeys(names, "1"))
+    submit("train.py")
+    done = start()
+    assert (done.stdout, "--no-snapshot" in done.stderr) == ("True False\n", True)
+    assert not (project / "data/ckpt").is_symlink()
+    assert (project / "data/ckpt/a").read_text() == (project / "exp/weights").read_text() == "1"
+
+
+def test_an_edit_that_the_job_replaces_is_kept_outside_the_snapshot(project: Path) -> None:
+    """`resume --code current` removes the snapshot."""
+    create(project, {"train.py": "open('a.yaml', 'w').write('job')", "a.yaml": "v1"})
+    submit("train.py")
+    create(project, {"a.yaml": "my edit"})
+    start()
+    (kept,) = (project / "run/slurm/replaced").rglob("a.yaml*")
+    assert (kept.read_text(), (project / "a.yaml").read_text()) == ("my edit", "job")
+
+
+def test_the_mirror_is_built_through_a_brief_fault(
+    project: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    create(project, {"train.py": "v1"})
+    submit("train.py")
+    faults, read = [errno.ESTALE, errno.EIO], mirror.read
+
+    def read_or_fail(path: str) -> bytes:
+        if faults and path.endswith("train.py"):
+            raise OSError(faults.pop(), "injected")
+        return read(path)
+
+    monkeypatch.setattr(mirror, "read", read_or_fail)
+    monkeypatch.setattr("time.sleep", lambda seconds: None)
+    run = project / "run"
+    keeper = mirror_keeper.prepare(str(run), str(run / snapshot.FOLDER))
+    assert (faults, Path(f"{keeper.mirror.top}{project}/train.py").read_text()) == ([], "v1")

@@ -195,3 +195,21 @@ slurm()
 print(watcher.reason_to_stop(0))
 """
     assert run(tmp_path, body).stdout == "on SIGTERM\n"
+
+
+def test_an_earlier_sigusr1_does_not_replace_the_request(tmp_path: Path) -> None:
+    """A script may also use the signal to dump its stacks."""
+    body = """
+from pathlib import Path
+from hpc_dl.core import stop_requests
+received = []
+signal.signal(signal.SIGUSR1, lambda *_: received.append(1))
+stop_requests.POLL_INTERVAL = stop_requests.SIGNAL_TIMEOUT = 0.01
+requests = stop_requests.StopRequests(Path("stop"), 1)
+signal.raise_signal(signal.SIGUSR1)
+requests._read_signals()
+Path("stop").write_text(f"{signal.SIGUSR1:d} {time.time() + 60}")
+requests.deliver()
+print(len(received))
+"""
+    assert run(tmp_path, body).stdout == "2\n"
