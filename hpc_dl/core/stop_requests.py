@@ -8,6 +8,7 @@ its own handlers did. Its handlers come and go, so the signals are observed thro
 descriptor instead.
 """
 
+import math
 import os
 import signal
 import socket
@@ -133,7 +134,7 @@ class StopRequests:
         delay = self._interval + self._margin
         time.sleep(min(delay, max(0.0, min(requests.values()) + delay - time.time())))
         # An earlier signal had another purpose, such as a stack dump.
-        noticed = self._read_signals().get(signal.SIGUSR1, 0.0)
+        noticed = self._read_signals().get(signal.SIGUSR1, -math.inf)
         has_arrived = noticed > min(requests.values()) - SIGNAL_TIMEOUT
         if has_handler(os.getpid(), signal.SIGUSR1) and not has_arrived:
             delivered.update(requests)

@@ -39,7 +39,7 @@ def main(arguments: Sequence[str]) -> int:
         # Scripts find their directory through BASH_SOURCE, which cannot be assigned.
         text = f'HPC_DL_SOURCE=("$0"); eval "$(sed s/BASH_SOURCE/HPC_DL_SOURCE/g {quote(copy)})"'
     child: subprocess.Popen[bytes] | None = None
-    is_stopping = is_delivered = False
+    is_stopping = is_delivered = is_early = False
     marks = Path(os.environ[STOP_FILE]).parent if STOP_FILE in os.environ else None
     if marks is not None:
         os.environ[SHELL_MARKS] = str(marks)
@@ -48,8 +48,9 @@ def main(arguments: Sequence[str]) -> int:
     own_group = forwards and not is_task  # A launcher may signal the group of this process.
 
     def note(number: int, frame: FrameType | None) -> None:
-        nonlocal is_stopping, is_delivered
+        nonlocal is_stopping, is_delivered, is_early
         is_stopping = True
+        is_early |= number == signal.SIGUSR1 and child is None
         is_for_this_process = bool(stop_requests.delivered) or not is_task
         if number == signal.SIGUSR1 and child is not None and is_for_this_process:
             is_delivered |= relay(child.pid, is_ending=signal.SIGTERM in stop_requests.delivered)
@@ -68,6 +69,8 @@ def main(arguments: Sequence[str]) -> int:
     command = ["bash", *_shell_options(script), "-c", _TRAPS + text, name, *rest]
     # The launcher's descriptors, such as PMI_FD, must reach the programs.
     child = subprocess.Popen(command, close_fds=False, process_group=0 if own_group else None)
+    if is_early:
+        note(signal.SIGUSR1, None)
     if forwards and path is not None and marks is not None:
         start_hidden(outcome.watch_requests(path, os.environ).deliver)
     code = child.wait()

@@ -27,33 +27,47 @@ def relay(shell: int, is_ending: bool) -> bool:
         is_ending: Whether Slurm is ending the job. It has then sent SIGTERM to all steps, and
             starts no new one.
     """
-    programs = _find_receivers([shell])
+    programs, ignoring = _find_receivers([shell])
     sruns = [program for program in programs if _name(program) == "srun"]
-    send_signal([program for program in programs if program not in sruns], signal.SIGUSR1)
+    send_signal([x for x in (*programs, *ignoring) if x not in sruns], signal.SIGUSR1)
     if sruns and not is_ending and not _relay_on_all_nodes():
         send_signal(sruns, signal.SIGUSR1)
     return bool(programs)
 
 
-def _find_receivers(roots: list[int]) -> list[int]:
-    """Return the outermost processes that take the signal, among these and their descendants."""
-    found, seen = [], set[int]()
+def _find_receivers(roots: list[int]) -> tuple[list[int], list[int]]:
+    """Return the outermost processes that take the signal, and those around them that ignore it.
+
+    The signal does not harm the latter. A program in ``sigwait`` looks like one of them, because
+    the kernel unblocks the signal for that call.
+    """
+    found, ignoring, seen = [], [], set[int]()
     for root in roots:
         for process in (root, *descendants(root)):
-            if process not in seen and _takes_signal(process):
+            if process in seen:
+                continue
+            seen.add(process)
+            if _takes_signal(process):
                 found.append(process)
                 if _name(process) not in _SHELLS:
                     seen.update(descendants(process))
-            seen.add(process)
-    return found
+            elif signal.SIGUSR1 in _signals(process, "SigIgn"):
+                ignoring.append(process)
+    return found, ignoring
+
+
+def _signals(process: int, field: str) -> set[int]:
+    """Return the signals in one of the masks of a process's status."""
+    words = read_proc(f"{process}/status").partition(f"{field}:")[2].split()
+    mask = int(words[0], 16) if words else 0
+    return {number for number in range(1, signal.NSIG) if mask >> (number - 1) & 1}
 
 
 def _takes_signal(process: int) -> bool:
     """Return whether a process handles the signal, or blocks it in order to wait for it."""
-    blocked = read_proc(f"{process}/status").partition("SigBlk:")[2].split()
+    blocked = _signals(process, "SigBlk")
     # Shells and vfork block all signals for a moment, which says nothing.
-    mask = int(blocked[0], 16) if blocked else 0
-    waits = bool(mask >> signal.SIGUSR1 - 1 & 1) and not mask >> signal.SIGSEGV - 1 & 1
+    waits = signal.SIGUSR1 in blocked and signal.SIGSEGV not in blocked
     return waits or has_handler(process, signal.SIGUSR1) or _name(process) == "srun"
 
 
@@ -94,7 +108,8 @@ def main() -> None:
         and environment.get("SLURM_STEP_ID", own_step) != own_step
         and environment.get("SLURM_TASK_PID") == str(process)
     ]
-    send_signal(_find_receivers(tasks), signal.SIGUSR1)
+    programs, ignoring = _find_receivers(tasks)
+    send_signal([*programs, *ignoring], signal.SIGUSR1)
 
 
 if __name__ == "__main__":

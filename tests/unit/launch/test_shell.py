@@ -99,7 +99,7 @@ def test_a_request_to_save_is_forwarded_unless_slurm_has_signaled_all_processes(
     (tmp_path / "program.py").write_text(
         "import os, signal, sys\n"
         "signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])\n"
-        "os.kill(int(sys.argv[1]), signal.SIGUSR1)\n"
+        "os.system(f'(sleep 0.3; kill -USR1 {sys.argv[1]}) &')  # while this program waits\n"
         f"print(bool(signal.sigtimedwait([signal.SIGUSR1], {1 if is_task else 200})))\n"
     )
     step = ("bash", "-c", f'SLURM_STEP_ID=0 SLURM_TASK_PID={"$$" if is_task else 1} exec "$@"', "-")
