@@ -17,7 +17,11 @@
 PYTHON3 ?= python3
 PIP_ARGS ?=
 PYTEST_ARGS ?=
-SIZES ?= 1,2,3
+# To stay within an hour, `make test-system` leaves the other sizes to `make test-all`, and also its
+# repetition of the long test files on the simulated accelerator.
+IS_SHORT = $(and $(filter system,$(SUITE)),$(if $(ALL),,yes))
+EVERY_SIZE := 1,2,3
+SIZES ?= $(if $(IS_SHORT),2,$(EVERY_SIZE))
 COMM ?= mpi$(if $(SUITE),,,horovod)
 ALL ?=
 GPU_PYTHON ?=
@@ -200,7 +204,8 @@ test-horovod: horovod
 	    $(PYTEST_ARGS) $(OR_NOTHING)
 
 test-device: horovod
-	$(PYTHON) tools/run_parallel.py --device sim $(if $(ALL),--all) $(PYTEST_ARGS) $(OR_NOTHING)
+	$(PYTHON) tools/run_parallel.py --device sim $(if $(ALL),--all) \
+	    $(if $(IS_SHORT),-m 'not system and not slow') $(PYTEST_ARGS) $(OR_NOTHING)
 
 test-faults: .venv/stamp-all
 	$(PYTHON) tests/integration/faults/run.py
