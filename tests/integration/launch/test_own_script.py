@@ -59,7 +59,8 @@ def test_reports_are_shown_and_the_variable_writes_a_time_line_with_one_clock(
     assert job.returncode == 0, errors
 
     assert status["state"] == "running"
-    assert re.fullmatch(r"75 %, \d.* left", status["progress"])
+    # The script stands still, and an estimate that has run out is not shown.
+    assert re.fullmatch(r"75 %(, \d.* left)?", status["progress"])
     assert "steps/s" in top
     assert re.findall(r"│ (\d) +│ \S+ +│ (\d) ", top) == [("0", "3"), ("1", "3")]  # rank, step
     records = read_metrics(run / "metrics.jsonl")
