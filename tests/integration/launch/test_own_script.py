@@ -62,7 +62,8 @@ def test_reports_are_shown_and_the_variable_writes_a_time_line_with_one_clock(
     # The script stands still, and an estimate that has run out is not shown.
     assert re.fullmatch(r"75 %(, \d.* left)?", status["progress"])
     assert "steps/s" in top
-    assert re.findall(r"│ (\d) +│ \S+ +│ (\d) ", top) == [("0", "3"), ("1", "3")]  # rank, step
+    ranks_and_steps = re.findall(r"^ *(\d) +\S+ +(\d) ", top, re.MULTILINE)
+    assert ranks_and_steps == [("0", "3"), ("1", "3")]
     records = read_metrics(run / "metrics.jsonl")
     assert [(r["step"], r["loss"]) for r in records] == [(n, 1 / n) for n in (1, 2, 3, 4)]
     assert so_far == records[:3]
