@@ -135,10 +135,16 @@ def open_files(pid: int) -> list[str]:
     return found
 
 
+def signals_in(pid: int, field: str) -> set[int]:
+    """Return the signals in one of the masks of a process's status, such as ``SigBlk``."""
+    words = read_proc(f"{pid}/status").partition(f"{field}:")[2].split()
+    mask = int(words[0], 16) if words else 0
+    return {number for number in range(1, mask.bit_length() + 1) if mask >> (number - 1) & 1}
+
+
 def has_handler(pid: int, number: int) -> bool:
     """Return whether a process has a handler for a signal."""
-    caught = read_proc(f"{pid}/status").partition("SigCgt:")[2].split()
-    return bool(caught and int(caught[0], 16) >> (number - 1) & 1)
+    return number in signals_in(pid, "SigCgt")
 
 
 def send_signal(pids: list[int], number: int) -> None:

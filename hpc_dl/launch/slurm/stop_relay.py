@@ -10,7 +10,7 @@ import signal
 import subprocess
 import sys
 
-from hpc_dl.core.processes import descendants, has_handler, read_proc, send_signal
+from hpc_dl.core.processes import descendants, has_handler, send_signal, signals_in
 from hpc_dl.launch.processes import process_environments
 
 #: A shell runs its trap only after the program that it waits for, so that program is signaled too.
@@ -51,21 +51,14 @@ def _find_receivers(roots: list[int]) -> tuple[list[int], list[int]]:
                 found.append(process)
                 if _name(process) not in _SHELLS:
                     seen.update(descendants(process))
-            elif signal.SIGUSR1 in _signals(process, "SigIgn"):
+            elif signal.SIGUSR1 in signals_in(process, "SigIgn"):
                 ignoring.append(process)
     return found, ignoring
 
 
-def _signals(process: int, field: str) -> set[int]:
-    """Return the signals in one of the masks of a process's status."""
-    words = read_proc(f"{process}/status").partition(f"{field}:")[2].split()
-    mask = int(words[0], 16) if words else 0
-    return {number for number in range(1, signal.NSIG) if mask >> (number - 1) & 1}
-
-
 def _takes_signal(process: int) -> bool:
     """Return whether a process handles the signal, or blocks it in order to wait for it."""
-    blocked = _signals(process, "SigBlk")
+    blocked = signals_in(process, "SigBlk")
     # Shells and vfork block all signals for a moment, which says nothing.
     waits = signal.SIGUSR1 in blocked and signal.SIGSEGV not in blocked
     return waits or has_handler(process, signal.SIGUSR1) or _name(process) == "srun"
