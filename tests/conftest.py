@@ -8,7 +8,6 @@ import signal
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
-from fnmatch import fnmatch
 from pathlib import Path
 from typing import Any
 
@@ -59,33 +58,6 @@ FIRST = (
     *("test_launch_readers", "test_launch_signals", "test_lost_node", "test_mismatch"),
 )
 
-#: Files of tests/unit and tests/parallel that `make test` leaves to `make test-system`.
-SYSTEM = (
-    # These use Horovod or a compiler.
-    *(
-        "*horovod*",
-        "parallel/*compiled_collectives*",
-        "unit/test_*_names.py",
-        "unit/cli/test_doctor.py",
-    ),
-    # These start jobs, or build the wheel.
-    *("unit/comm/test_stall_jobs.py", "unit/test_packaging.py", "unit/test_run_parallel.py"),
-    *("unit/launch/test_slurm_*", "unit/launch/test_staging*", "unit/launch/test_sweep_*"),
-    *("unit/launch/test_preflight_network.py", "unit/strategies/test_servers.py"),
-    *("unit/checkpoint/test_stop.py", "unit/test_makefile.py", "unit/test_nearest.py"),
-    # These train for long, with optional parts.
-    *("*rollback*", "unit/*/test_elastic*", "unit/checkpoint/test_export.py", "unit/jobs/*"),
-    *("parallel/*compile_boundary*", "parallel/*sharded_compiled*"),
-    *("unit/checkpoint/test_levels.py", "unit/strategies/test_conformance.py"),
-    *("*mesh*", "parallel/*pipeline*", "parallel/*planned_memory*", "parallel/*vs_gloo*"),
-    *("parallel/test_onebit_*", "parallel/test_compression_keras.py", "parallel/*_sessions.py"),
-    *("parallel/test_keras_sharding.py", "parallel/test_keras_strategies.py"),
-    *("parallel/test_keras_overlap.py", "parallel/test_keras_version_2.py"),
-    "parallel/test_keras_xla.py",
-    # `make test` runs the same suite on the communicators `threads` and `torch`.
-    *("parallel/test_conformance_mpi.py", "unit/comm/test_tcp.py"),
-)
-
 
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "accelerator: uses the fixture on_accelerator")
@@ -94,7 +66,7 @@ def pytest_configure(config: pytest.Config) -> None:
 def pytest_itemcollected(item: pytest.Item) -> None:
     if "on_accelerator" in getattr(item, "fixturenames", ()):
         item.add_marker(pytest.mark.accelerator)
-    if _is_system_test(item.path) or (IS_RANK and os.environ.get("KERAS_BACKEND") == "jax"):
+    if IS_RANK and os.environ.get("KERAS_BACKEND") == "jax":
         item.add_marker(pytest.mark.system)
     if _slow_tests().match(f"{_name(item.path)}::{item.name}"):
         item.add_marker(pytest.mark.slow)
@@ -110,11 +82,6 @@ def _slow_tests() -> re.Pattern[str]:
     lines = Path(__file__).with_name("slow.txt").read_text().splitlines()
     patterns = (re.escape(line) for line in lines if line and not line.startswith("#"))
     return re.compile("|".join(pattern.replace(r"\*", ".*") for pattern in patterns))
-
-
-@functools.cache
-def _is_system_test(file: Path) -> bool:
-    return any(fnmatch(_name(file), pattern) for pattern in SYSTEM)
 
 
 def _runs_on_device(item: pytest.Item) -> bool:

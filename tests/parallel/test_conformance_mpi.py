@@ -25,6 +25,8 @@ from hpc_dl.testing.conformance import CommunicatorConformance, PointToPointConf
 from hpc_dl.testing.conformance.allreduce import AllreduceConformance
 from hpc_dl.testing.conformance.gathers import GathersConformance
 
+pytestmark = pytest.mark.system
+
 if os.environ.get("HPC_DL_COMM", "mpi").partition(":")[0] != "mpi":
     pytest.skip("HPC_DL_COMM asks for another communicator", allow_module_level=True)
 

@@ -7,6 +7,8 @@ from worlds import only_in_the_whole
 
 import hpc_dl.tensorflow as hvd
 
+pytestmark = pytest.mark.system
+
 horovod = pytest.importorskip("horovod.tensorflow", reason="Horovod is not built for TensorFlow")
 
 ROWS = 40

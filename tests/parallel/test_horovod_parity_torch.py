@@ -8,6 +8,8 @@ from worlds import only_in_the_whole
 
 import hpc_dl.torch as hvd
 
+pytestmark = pytest.mark.system
+
 horovod = pytest.importorskip("horovod.torch", reason="Horovod is not built for torch")
 
 ROWS, STEPS = 24, 5

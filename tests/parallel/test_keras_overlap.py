@@ -23,6 +23,7 @@ from hpc_dl.world import current
 
 # Keras' own variables on torch, with NumPy 2.
 pytestmark = [
+    pytest.mark.system,
     pytest.mark.filterwarnings("ignore:__array__ implementation:DeprecationWarning"),
     pytest.mark.skipif("hvd.init() or hvd.size() == 1", reason="one rank sends nothing"),
 ]

@@ -29,7 +29,10 @@ from hpc_dl.sync.zero import reduce_scatter as row_reduction
 from hpc_dl.world import current
 
 # Keras' own variables on torch, with NumPy 2.
-pytestmark = pytest.mark.filterwarnings("ignore:__array__ implementation:DeprecationWarning")
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.filterwarnings("ignore:__array__ implementation:DeprecationWarning"),
+]
 
 several = pytest.mark.skipif(
     "hvd.init() or hvd.size() == 1", reason="one rank has the whole optimizer"

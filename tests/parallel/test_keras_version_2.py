@@ -21,7 +21,10 @@ import tf_keras
 import hpc_dl.tensorflow.keras
 
 # Keras 2 warns of its own files and of NumPy's changes.
-pytestmark = pytest.mark.filterwarnings("ignore::UserWarning", "ignore::DeprecationWarning")
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.filterwarnings("ignore::UserWarning", "ignore::DeprecationWarning"),
+]
 
 new, legacy = tf_keras.optimizers, tf_keras.optimizers.legacy
 LossScaleOptimizer = tf_keras.mixed_precision.LossScaleOptimizer

@@ -19,7 +19,10 @@ from tensorflow.python.ops import control_flow_util
 import hpc_dl.tensorflow
 from hpc_dl.keras import xla
 
-pytestmark = pytest.mark.filterwarnings("ignore::UserWarning", "ignore::DeprecationWarning")
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.filterwarnings("ignore::UserWarning", "ignore::DeprecationWarning"),
+]
 
 slow = pytest.mark.slow
 both = pytest.mark.parametrize("k", [keras, tf_keras], ids=["keras3", "keras2"])

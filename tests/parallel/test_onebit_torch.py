@@ -16,6 +16,8 @@ from hpc_dl.errors import OptionError, UnsupportedError
 from hpc_dl.sync import options as pairing
 from hpc_dl.world import current
 
+pytestmark = pytest.mark.system
+
 KINDS = {"adam": hvd.OneBitAdam, "lamb": hvd.OneBitLamb}
 
 

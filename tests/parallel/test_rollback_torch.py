@@ -14,6 +14,8 @@ from hpc_dl.checkpoint.stop import SIGNALS
 from hpc_dl.errors import TrainingDivergedError
 from hpc_dl.world import current
 
+pytestmark = pytest.mark.system
+
 STEPS = 16
 slow = pytest.mark.slow
 

@@ -13,6 +13,8 @@ import hpc_dl.tensorflow as hvd
 from hpc_dl.errors import OptionError, UnsupportedError
 from hpc_dl.tensorflow import sessions
 
+pytestmark = pytest.mark.system
+
 v1 = tf.compat.v1
 #: With one thread, a collective that blocked it would deadlock.
 ONE_THREAD = v1.ConfigProto(inter_op_parallelism_threads=1, use_per_session_threads=True)

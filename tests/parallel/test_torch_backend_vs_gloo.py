@@ -27,7 +27,7 @@ from hpc_dl.errors import MismatchError
 if os.environ.get("HPC_DL_COMM", "mpi").partition(":")[0] != "mpi":
     pytest.skip("this backend does not depend on HPC_DL_COMM", allow_module_level=True)
 
-pytestmark = pytest.mark.filterwarnings("ignore:.*deprecated:FutureWarning")
+pytestmark = [pytest.mark.system, pytest.mark.filterwarnings("ignore:.*deprecated:FutureWarning")]
 
 TIMEOUT = timedelta(seconds=60)
 TRANSPORTS = {

@@ -13,7 +13,7 @@ from hpc_dl.data import ShardedSampler
 from hpc_dl.errors import UnsupportedError
 from hpc_dl.world import reports
 
-pytestmark = pytest.mark.filterwarnings(*TORCH_WARNINGS)
+pytestmark = [pytest.mark.system, pytest.mark.filterwarnings(*TORCH_WARNINGS)]
 
 
 class Halves:

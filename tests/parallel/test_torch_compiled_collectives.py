@@ -11,7 +11,7 @@ import hpc_dl.torch as hvd
 from hpc_dl.errors import MismatchError, NotInitializedError, OptionError, UnsupportedError
 from hpc_dl.world import collectives as shared
 
-pytestmark = pytest.mark.filterwarnings(*TORCH_WARNINGS)
+pytestmark = [pytest.mark.system, pytest.mark.filterwarnings(*TORCH_WARNINGS)]
 INDUCTOR = pytest.param("inductor", marks=pytest.mark.slow)
 
 

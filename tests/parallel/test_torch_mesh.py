@@ -10,6 +10,8 @@ from hpc_dl.checkpoint import Checkpointer
 from hpc_dl.compress import only
 from hpc_dl.errors import HpcDlError, MismatchError, OptionError
 
+pytestmark = pytest.mark.system
+
 PLAN = {"blocks.*.0": "colwise", "blocks.*.2": "rowwise"}
 
 

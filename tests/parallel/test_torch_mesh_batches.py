@@ -13,7 +13,7 @@ import hpc_dl.torch as hvd
 from hpc_dl.errors import MismatchError, OptionError
 from hpc_dl.torch.parallel import chunked_loss
 
-pytestmark = pytest.mark.filterwarnings("ignore:FSDP2-wrapped module")  # returns a view
+pytestmark = [pytest.mark.system, pytest.mark.filterwarnings("ignore:FSDP2-wrapped module")]
 
 PLAN = {"blocks.*.0": "colwise", "blocks.*.2": "rowwise"}
 #: The samples of each data-parallel rank, for three micro-batches.

@@ -11,9 +11,12 @@ from hpc_dl.checkpoint import Checkpointer
 from hpc_dl.errors import OptionError, UnsupportedError
 
 # Dynamo hides these of its own warnings, but not if they are errors.
-pytestmark = pytest.mark.filterwarnings(
-    "ignore:The .grad attribute of a Tensor", "ignore::DeprecationWarning:torch"
-)
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.filterwarnings(
+        "ignore:The .grad attribute of a Tensor", "ignore::DeprecationWarning:torch"
+    ),
+]
 PLAN = {"blocks.*.0": "colwise", "blocks.*.2": "rowwise"}
 
 

@@ -13,6 +13,8 @@ from hpc_dl.errors import MismatchError, OptionError, UnsupportedError
 from hpc_dl.torch.parallel import blocks
 from hpc_dl.torch.pipelining import microbatches
 
+pytestmark = pytest.mark.system
+
 needs_unused_parameters = pytest.mark.skipif(torch.__version__ < "2.13", reason="needs torch 2.13")
 needs_muon = pytest.mark.skipif(not hasattr(torch.optim, "Muon"), reason="needs torch 2.9")
 

@@ -15,6 +15,7 @@ from hpc_dl.checkpoint import Checkpointer, CheckpointError
 from hpc_dl.errors import OptionError, UnsupportedError
 
 pytestmark = [
+    pytest.mark.system,
     pytest.mark.slow,  # imports Transformers
     pytest.mark.timeout(900),
     pytest.mark.filterwarnings("ignore::UserWarning:peft"),

@@ -14,6 +14,8 @@ import hpc_dl.torch as hvd
 from hpc_dl.errors import HpcDlError, OptionError, UnsupportedError
 from hpc_dl.torch.pipelining.partition import Cost, balance
 
+pytestmark = pytest.mark.system
+
 WIDTH = 6
 
 

@@ -23,7 +23,10 @@ from hpc_dl.errors import CheckpointError, MismatchError, OptionError, Unsupport
 
 WIDTH, LENGTH = 6, 3
 # Torch causes this warning when it mixes real and fake tensors, and hides it unless it is an error.
-pytestmark = pytest.mark.filterwarnings("ignore:The .grad attribute of a Tensor that is not a leaf")
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.filterwarnings("ignore:The .grad attribute of a Tensor that is not a leaf"),
+]
 
 
 @pytest.fixture(autouse=True, scope="module")

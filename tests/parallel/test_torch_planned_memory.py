@@ -12,6 +12,8 @@ from hpc_dl.cli.planning.scenario import OPTIMIZERS, PRECISIONS, Cluster, ModelS
 from hpc_dl.torch.zero import reduce_scatter, reduction
 from hpc_dl.world import current
 
+pytestmark = pytest.mark.system
+
 WIDTH, LAYERS = 256, 12
 MAKE = {
     "momentum": lambda parameters: torch.optim.SGD(parameters, lr=0.1, momentum=0.9),

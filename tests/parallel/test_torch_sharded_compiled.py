@@ -8,6 +8,7 @@ from torch import nn
 import hpc_dl.torch as hvd
 
 pytestmark = [
+    pytest.mark.system,
     pytest.mark.skipif("hvd.init() or hvd.size() == 1", reason="one rank shards nothing"),
     pytest.mark.filterwarnings(*TORCH_WARNINGS),
 ]

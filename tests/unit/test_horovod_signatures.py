@@ -8,6 +8,8 @@ os.environ.setdefault("TF_CPP_MIN_LOG_LEVEL", "3")
 
 import pytest
 
+pytestmark = pytest.mark.system
+
 pytest.importorskip("horovod.torch", reason="Horovod is not built; run `hpc-dl horovod build`")
 
 PAIRS = {

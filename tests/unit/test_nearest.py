@@ -5,6 +5,8 @@ from pathlib import Path
 import nearest
 import pytest
 
+pytestmark = pytest.mark.system
+
 TESTS = sorted(Path(__file__).parent.rglob("test_*.py"))
 
 

@@ -15,6 +15,8 @@ from packaging.version import Version
 
 from hpc_dl import __version__
 
+pytestmark = pytest.mark.system
+
 ROOT = Path(__file__).parents[2]
 
 #: Package -> folder, where these differ from hpc_dl.NAME -> hpc_dl/NAME.

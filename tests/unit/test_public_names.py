@@ -12,6 +12,8 @@ import pytest
 
 import hpc_dl
 
+pytestmark = pytest.mark.system
+
 GOLDEN = json.loads((Path(__file__).parents[1] / "golden" / "public_names.json").read_text())
 
 #: Public in Horovod's modules, and not offered: elastic jobs, and what is meant for itself.

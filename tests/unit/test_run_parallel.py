@@ -12,6 +12,8 @@ import worlds
 from hpc_dl.launch.job_result import JobResult
 from hpc_dl.launch.request import Request
 
+pytestmark = pytest.mark.system
+
 HERE = str(Path(__file__))
 
 

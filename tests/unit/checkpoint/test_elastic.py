@@ -30,6 +30,8 @@ from hpc_dl.observe import read_metrics
 from hpc_dl.testing.members import MemberKilled
 from hpc_dl.world import state
 
+pytestmark = pytest.mark.system
+
 SAMPLES, BATCH = 100, 3
 
 

@@ -17,6 +17,8 @@ from hpc_dl.jobs.training import TrainingPlan, session
 from hpc_dl.jobs.training.session import Saving
 from unit.checkpoint.test_elastic import Job, Training
 
+pytestmark = pytest.mark.system
+
 SAMPLES = 96
 #: Numbers of complete steps after which the disk has no room.
 FULL = range(3, 9)

@@ -20,6 +20,8 @@ from hpc_dl.errors import CheckpointError, OptionError, TooFewRanksError
 from hpc_dl.testing.members import MemberKilled
 from hpc_dl.world import elastic, membership
 
+pytestmark = pytest.mark.system
+
 SAMPLES, BATCH = 30, 2
 
 

@@ -22,7 +22,7 @@ from hpc_dl.checkpoint.export.dcp import load_dcp
 from hpc_dl.cli import main
 
 transformers = pytest.importorskip("transformers")
-pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is")
+pytestmark = [pytest.mark.system, pytest.mark.filterwarnings("ignore:torch.distributed is")]
 TOKENS = torch.arange(12).reshape(2, 6)
 
 

@@ -40,6 +40,8 @@ from hpc_dl.checkpoint.node_local.redundancy import (
 from hpc_dl.comm import Communicator, PointToPoint, run_threads
 from hpc_dl.errors import MissingComponentError, OptionError
 
+pytestmark = pytest.mark.system
+
 
 @pytest.mark.parametrize(
     ("redundancy", "nodes", "lost"),

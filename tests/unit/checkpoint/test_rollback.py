@@ -24,6 +24,8 @@ from hpc_dl.data import ShardedSampler
 from hpc_dl.errors import OptionError, TrainingDivergedError
 from hpc_dl.observe.divergence import ROLLBACKS, read_divergence, read_rollbacks
 
+pytestmark = pytest.mark.system
+
 SAMPLES, BATCH, EPOCHS = 48, 4, 3
 STEPS = SAMPLES // BATCH
 

@@ -23,6 +23,8 @@ from hpc_dl.core.launcher_env import SAVE_SIGNAL
 from hpc_dl.core.stop_requests import defer_signal
 from hpc_dl.errors import Interrupted
 
+pytestmark = pytest.mark.system
+
 
 class Clock:
     def __init__(self) -> None:

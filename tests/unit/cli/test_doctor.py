@@ -15,6 +15,8 @@ from hpc_dl.core.launcher_env import LAUNCHER_VARIABLES
 from hpc_dl.errors import MissingComponentError
 from hpc_dl.launch.mpirun import Mpirun
 
+pytestmark = pytest.mark.system
+
 MPIRUN = Mpirun(Path("/opt/mpi/bin/mpirun"), "openmpi", "mpirun (Open MPI) 5.0.11", "PATH")
 TORCH = Framework("torch", "2.13.0+cpu", None)
 LIBRARY = "Open MPI v5.0.11"

@@ -11,6 +11,8 @@ from hypothesis import strategies as st
 from hpc_dl.cli.horovod_build import wheel_cache
 from hpc_dl.cli.horovod_build.wheel_cache import METADATA, Key
 
+pytestmark = pytest.mark.system
+
 KEY = Key(
     horovod="0.28.1",
     patches="abc",

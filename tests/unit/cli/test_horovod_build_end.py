@@ -13,6 +13,8 @@ import pytest
 from hpc_dl.cli.horovod_build import installed
 from hpc_dl.errors import BuildError
 
+pytestmark = pytest.mark.system
+
 TIMEOUT = 240.0
 
 #: Builds with a stand-in for pip that starts a "compiler" and waits for it.

@@ -4,6 +4,8 @@ import pytest
 
 from hpc_dl.cli.horovod_build.build import LINES_AFTER, LINES_BEFORE, find_error, read_progress
 
+pytestmark = pytest.mark.system
+
 NOISE = [f"  [ {i:2d}%] Building CXX object horovod/part{i}.cc.o" for i in range(100)]
 WARNINGS = [
     f"  /usr/include/a.h:{i}:3: warning: 'error' is deprecated [-Wattributes]" for i in range(900)

@@ -14,6 +14,8 @@ from hpc_dl.cli.horovod_build.toolchain import Framework, Mpi, Toolchain
 from hpc_dl.cli.horovod_build.wheel_cache import Key
 from hpc_dl.errors import BuildError
 
+pytestmark = pytest.mark.system
+
 TORCH = Framework("torch", "2.13.0+cpu", None)
 LIBRARY = "horovod/torch/mpi_lib_v2.cpython-311-x86_64-linux-gnu.so"
 RPATH, RUNPATH = 15, 29

@@ -14,6 +14,8 @@ from hpc_dl.cli.horovod_build.toolchain import Framework, Mpi, Toolchain
 from hpc_dl.cli.horovod_build.wheel_cache import CachedWheel, Key
 from hpc_dl.errors import BuildError, MissingComponentError
 
+pytestmark = pytest.mark.system
+
 TORCH = Framework("torch", "2.13.0+cpu", None)
 CUDA_TORCH = Framework("torch", "2.13.0", "12.8")
 MPI = Mpi(Path("/opt/mpi/bin/mpicxx"), "mpirun (Open MPI) 5.0.11", "/opt/mpi")

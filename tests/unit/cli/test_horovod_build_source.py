@@ -19,6 +19,8 @@ from hpc_dl.cli.horovod_build.source import (
 )
 from hpc_dl.errors import BuildError
 
+pytestmark = pytest.mark.system
+
 
 @pytest.fixture(scope="module")
 def archive(tmp_path_factory: pytest.TempPathFactory) -> Path:

@@ -16,6 +16,8 @@ from hpc_dl.cli.horovod_build.plan import BuildPlan, BuildRequest, select_framew
 from hpc_dl.cli.horovod_build.toolchain import Framework, Mpi, Toolchain
 from hpc_dl.errors import BuildError, MissingComponentError, OptionError
 
+pytestmark = pytest.mark.system
+
 TORCH = Framework("torch", "2.13.0+cpu", None)
 TF = Framework("tensorflow", "2.21.0", None)
 CUDA_TORCH = Framework("torch", "2.13.0", "12.8")

@@ -16,6 +16,8 @@ from hpc_dl.cli.horovod_build.toolchain import Framework, Mpi, Toolchain
 from hpc_dl.cli.horovod_build.wheel_cache import CachedWheel, Key
 from hpc_dl.errors import MissingComponentError
 
+pytestmark = pytest.mark.system
+
 MPI = Mpi(Path("/opt/mpi/bin/mpicxx"), "mpirun (Open MPI) 5.0.11", "/opt/mpi")
 WORKS = Probe(built={"mpi": True, "nccl": False})
 

@@ -14,6 +14,8 @@ from hpc_dl.cli.planning.transformer import describe
 from hpc_dl.jobs import language
 from hpc_dl.world.layout import Layout, check_layout, limits_of
 
+pytestmark = pytest.mark.system
+
 LLAMA_70B = {
     "model_type": "llama",
     "hidden_size": 8192,

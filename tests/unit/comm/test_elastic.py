@@ -25,6 +25,8 @@ from hpc_dl.world.collectives import alltoall_start, broadcast_object, broadcast
 from hpc_dl.world.group import Group
 from hpc_dl.world.membership import leaving_members
 
+pytestmark = pytest.mark.system
+
 STEPS, LOST_AT, JOINS_FROM = 60, 10, 20
 
 

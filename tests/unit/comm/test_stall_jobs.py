@@ -14,6 +14,8 @@ import pytest
 from hpc_dl.comm.choice import installed_horovod
 from hpc_dl.launch.mpirun import Mpirun, start_environment, start_options
 
+pytestmark = pytest.mark.system
+
 #: ``fail`` is called by one rank, ``others`` by the rest.
 SCRIPT = """
 import logging, pathlib, re, sys, threading, time

@@ -19,6 +19,8 @@ from hpc_dl.errors import LaunchError, MismatchError
 from hpc_dl.testing.conformance import CommunicatorConformance, PointToPointConformance
 from hpc_dl.testing.members import MemberKilled, run_members
 
+pytestmark = pytest.mark.system
+
 
 class TestTcp(CommunicatorConformance, PointToPointConformance):
     thresholds = (16 << 10, 64 << 10, 1 << 20)

@@ -6,6 +6,8 @@ torch = pytest.importorskip("torch", reason="torch is not installed")
 
 from hpc_dl.jobs.models.gpt_torch import GPT, Sizes, continue_text  # noqa: E402
 
+pytestmark = pytest.mark.system
+
 SIZES = Sizes(vocabulary=11, context=8, layers=2, width=6, heads=3)
 
 

@@ -7,10 +7,13 @@ import sys
 
 import pytest
 
-pytestmark = pytest.mark.skipif(
-    importlib.util.find_spec("keras") is None or importlib.util.find_spec("tensorflow") is None,
-    reason="Keras with TensorFlow is not installed",
-)
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.skipif(
+        importlib.util.find_spec("keras") is None or importlib.util.find_spec("tensorflow") is None,
+        reason="Keras with TensorFlow is not installed",
+    ),
+]
 
 NETWORKS = """
 import keras, numpy as np

@@ -10,6 +10,8 @@ from hpc_dl.jobs.models.characters_torch import CharacterTransformer  # noqa: E4
 from hpc_dl.jobs.models.digits_torch import digits_cnn  # noqa: E402
 from hpc_dl.jobs.models.resnet50_torch import Bottleneck, resnet50  # noqa: E402
 
+pytestmark = pytest.mark.system
+
 
 def parameters(model: nn.Module) -> int:
     return sum(p.numel() for p in model.parameters())

@@ -7,6 +7,8 @@ from click.testing import CliRunner
 from hpc_dl.errors import OptionError
 from hpc_dl.jobs.training.options import JobOptions, job_options, learning_rate
 
+pytestmark = pytest.mark.system
+
 
 def parse(*arguments: str) -> JobOptions:
     parsed: list[JobOptions] = []

@@ -10,6 +10,8 @@ from hpc_dl.data.text import loading
 from hpc_dl.jobs.training.options import as_submitted
 from hpc_dl.launch.slurm.record import Record
 
+pytestmark = pytest.mark.system
+
 
 @pytest.fixture(autouse=True)
 def _here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -18,6 +18,8 @@ from hpc_dl.observe import Run
 from hpc_dl.observe.divergence import describe_divergence
 from hpc_dl.world import Group
 
+pytestmark = pytest.mark.system
+
 CHANCE = math.log(10)
 LEARNS = [CHANCE] * 10 + [0.3] * 40
 COLLAPSES = LEARNS + [CHANCE] * 30

@@ -21,6 +21,8 @@ from hpc_dl.jobs.training.session import CHECKPOINTS, OPTIONS, find_run_folder
 from hpc_dl.jobs.training.torch_loop import _LoopState
 from hpc_dl.observe import read_metrics
 
+pytestmark = pytest.mark.system
+
 CPU = torch.device("cpu")
 NEW = {"lr": 0.1, "precision": None, "accumulate": 1, "compile": False, "workers": 16}
 ON_GPU = {"precision": "bf16"}

@@ -13,6 +13,8 @@ from hpc_dl.checkpoint.lock import Owner
 from hpc_dl.errors import OptionError
 from hpc_dl.jobs.training.session import CHECKPOINTS, find_run_folder
 
+pytestmark = pytest.mark.system
+
 OPTIONS = {"lr": 0.1, "epochs": 3}
 
 

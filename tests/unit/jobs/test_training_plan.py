@@ -14,6 +14,8 @@ from hpc_dl.jobs.training import TrainingPlan
 from hpc_dl.jobs.training import membership as elastic
 from hpc_dl.jobs.training.schedule import WarmupSteps
 
+pytestmark = pytest.mark.system
+
 
 def images(n: int) -> ArrayImages:
     """Make images whose label is their number."""

@@ -3,12 +3,15 @@
 from types import SimpleNamespace
 
 import numpy as np
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from hpc_dl.checkpoint.parts import part_of
 from hpc_dl.data import ShardedSampler
 from hpc_dl.jobs.training.rank_state import RankSums, SamplerPositions, SentBytes
+
+pytestmark = pytest.mark.system
 
 
 def sampler(batches: int) -> ShardedSampler:

@@ -25,7 +25,10 @@ from hpc_dl.jobs.training.schedule import Cosine
 from hpc_dl.observe import Run
 from hpc_dl.observe.divergence import read_divergence, read_rollbacks
 
-pytestmark = pytest.mark.filterwarnings("ignore:__array__ implementation:DeprecationWarning")
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.filterwarnings("ignore:__array__ implementation:DeprecationWarning"),
+]
 
 EPOCHS, STEPS, RATE = 2, 5, 0.5
 

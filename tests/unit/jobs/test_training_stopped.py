@@ -19,6 +19,8 @@ from hpc_dl.jobs.training.schedule import Cosine
 from hpc_dl.jobs.training.torch_loop import Learner, fit
 from hpc_dl.observe import Run
 
+pytestmark = pytest.mark.system
+
 SIZE, EPOCHS = 3, 2
 
 

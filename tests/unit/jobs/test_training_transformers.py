@@ -11,6 +11,8 @@ from hpc_dl.data import Bytes
 from hpc_dl.errors import OptionError, UnsupportedError
 from hpc_dl.jobs.training.lora import LoraOptions
 
+pytestmark = pytest.mark.system
+
 torch = pytest.importorskip("torch")
 transformers = pytest.importorskip("transformers")
 

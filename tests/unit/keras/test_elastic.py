@@ -10,6 +10,7 @@ from typing import Any
 
 import keras
 import numpy as np
+import pytest
 from elastic_ranks import kill, run_ranks
 from waiting import wait_until
 
@@ -18,6 +19,8 @@ from hpc_dl.checkpoint import Checkpointer
 from hpc_dl.comm.elastic.communicator import ElasticCommunicator
 from hpc_dl.comm.tcp.member import Member
 from hpc_dl.data import ShardedSampler
+
+pytestmark = pytest.mark.system
 
 STEPS, EPOCHS = 6, 4
 

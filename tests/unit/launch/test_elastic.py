@@ -27,6 +27,8 @@ from hpc_dl.launch.request import Request
 from hpc_dl.launch.slurm.members import ADDED, SlurmNodes
 from hpc_dl.launch.slurm.supervisor import HUNG
 
+pytestmark = pytest.mark.system
+
 
 class ShellStarter:
     """Runs a shell command as each rank; those that wait join as threads of this process."""

@@ -20,6 +20,8 @@ from hpc_dl.launch.slurm.render import JobSpec, render
 from hpc_dl.launch.slurm.settings import merge, read
 from hpc_dl.launch.slurm.site import load, sites
 
+pytestmark = pytest.mark.system
+
 SOCKET_LOG = """\
 n1:7:9 [0] NCCL INFO NET/Plugin : No plugin found (libnccl-net.so), using internal implementation
 n1:7:9 [0] NCCL INFO NET/IB : No device found.

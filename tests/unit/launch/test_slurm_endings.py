@@ -12,6 +12,8 @@ from fake_slurm import Job
 from hpc_dl.launch.slurm import record, supervisor
 from hpc_dl.launch.slurm.supervisor import FAILED, FINISHED, STOPPED, find_crash, read_ending
 
+pytestmark = pytest.mark.system
+
 #: Starts two ranks as `srun --kill-on-bad-exit` does, and causes an event once both are ready.
 SRUN = """
 import json, os, signal, subprocess, sys, time

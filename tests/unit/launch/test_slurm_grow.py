@@ -7,6 +7,8 @@ from fake_slurm import Job
 
 from hpc_dl.launch.slurm.render import home
 
+pytestmark = pytest.mark.system
+
 #: Each pause of the script is a line of `events`: who owns the run directory then, and who runs.
 SLEEP = """
 echo >>"$BIN/pauses"

@@ -25,6 +25,8 @@ from hpc_dl.launch.slurm.supervisor import (
     record_restart,
 )
 
+pytestmark = pytest.mark.system
+
 #: PyTorch appends this to every CUDA error.
 ADVICE = (
     "\nCUDA kernel errors might be asynchronously reported at some other API call\n"

@@ -14,6 +14,8 @@ from hpc_dl.launch.slurm import record
 from hpc_dl.launch.slurm.render import templates
 from unit.launch.test_slurm_submission import here, hpc_dl, write_history  # noqa: F401
 
+pytestmark = pytest.mark.system
+
 
 @pytest.fixture
 def project(here: Path) -> Path:  # noqa: F811

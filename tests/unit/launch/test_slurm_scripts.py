@@ -16,6 +16,8 @@ from hpc_dl.launch.slurm.render import JobSpec, expanded, option, prepared, rend
 from hpc_dl.launch.slurm.settings import Settings, merge, read
 from hpc_dl.launch.slurm.submission import apply_sbatch_arguments
 
+pytestmark = pytest.mark.system
+
 EACH = pytest.mark.parametrize(("template", "site"), names())
 
 

@@ -24,6 +24,8 @@ from hpc_dl.launch.slurm.submission import submit_environment
 from hpc_dl.launch.snapshot_reader import Reader
 from unit.launch.test_slurm_submission import here, hpc_dl, write_history  # noqa: F401
 
+pytestmark = pytest.mark.system
+
 PATH = os.environ["PATH"]
 GOLDEN = Path(__file__).parents[2] / "golden"
 #: Reads code and configuration in every common way, and data and outputs by both kinds of path.

@@ -25,6 +25,8 @@ from hpc_dl.launch.slurm.settings import merge
 from hpc_dl.launch.slurm.slingshot import request_job_vni
 from hpc_dl.launch.staging import wrapper
 
+pytestmark = pytest.mark.system
+
 SRUN = """#!/bin/bash
 echo "$*" >>"${0%/*}/steps"
 while [[ $1 == --* ]]; do

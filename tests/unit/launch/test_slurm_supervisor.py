@@ -22,6 +22,8 @@ from hpc_dl.launch.slurm.supervisor import (
     decide,
 )
 
+pytestmark = pytest.mark.system
+
 STOPPED = "stopped before it had saved"
 #: Ranks that ignore the signal to save; the supervisor does not wait for them.
 IGNORES_SIGNALS = "trap '' USR1; kill -TERM $HPC_DL_SUPERVISOR; exec /bin/sleep 1"

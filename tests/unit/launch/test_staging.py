@@ -31,6 +31,8 @@ from hpc_dl.launch.staging.listing import File, StagingListing, list_data
 from hpc_dl.launch.staging.nodes import AgentConnections, write_agent
 from hpc_dl.launch.staging.wrapper import Copies
 
+pytestmark = pytest.mark.system
+
 TIMEOUT = 120
 NAMES = ["a", "b", "c"]
 #: An agent on the host "full", whose disk takes the listing and three pieces.

@@ -23,6 +23,8 @@ from hpc_dl.launch.staging.archive import list_environment, why_not
 from hpc_dl.launch.staging.relocation import relocate
 from hpc_dl.launch.staging.wrapper import Copies, script
 
+pytestmark = pytest.mark.system
+
 
 def output(*command: object, **variables: str) -> str:
     done = subprocess.run(

@@ -12,6 +12,8 @@ import torch
 
 from hpc_dl.checkpoint import Checkpointer, CheckpointError, Store
 
+pytestmark = pytest.mark.system
+
 #: Makes this process the task with an index and a learning rate.
 Become = Callable[..., None]
 

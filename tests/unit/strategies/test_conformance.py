@@ -5,6 +5,8 @@ import pytest
 from hpc_dl.strategies import make, names
 from hpc_dl.testing.strategies import StrategyConformance
 
+pytestmark = pytest.mark.system
+
 VARIANTS = [
     "allreduce",
     "allreduce:delayed=1",

@@ -17,6 +17,8 @@ from hpc_dl.testing.members import MemberKilled, run_elastic_members
 from hpc_dl.testing.strategies import LeastSquares, begin
 from unit.checkpoint.test_elastic import Job, Training
 
+pytestmark = pytest.mark.system
+
 STEPS = 40
 #: Those in which ranks join below, too, are slow here.
 STRATEGIES = [

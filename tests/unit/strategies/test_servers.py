@@ -18,6 +18,8 @@ from hpc_dl.strategies.server.process import serve
 from hpc_dl.testing.members import MemberKilled, run_members
 from hpc_dl.testing.strategies import LeastSquares, begin, train
 
+pytestmark = pytest.mark.system
+
 STEPS = 30
 
 

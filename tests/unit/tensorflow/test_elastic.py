@@ -19,6 +19,8 @@ from hpc_dl.comm.elastic.communicator import ElasticCommunicator
 from hpc_dl.comm.tcp.member import Member
 from hpc_dl.tensorflow import host
 
+pytestmark = pytest.mark.system
+
 FIRST, LOST_AT = 3, 4
 #: Steps that the ranks take after one has joined, the last ones with other variables.
 TOGETHER, OTHERS = 16, 4

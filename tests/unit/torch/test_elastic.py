@@ -15,6 +15,8 @@ import hpc_dl.torch as hvd
 from hpc_dl.comm.tcp.member import Member
 from hpc_dl.torch import elastic
 
+pytestmark = pytest.mark.system
+
 STEPS = 6
 #: A rank is lost at one of so many points. 1 tries all, in some minutes.
 EVERY = 13

@@ -18,6 +18,8 @@ from hpc_dl.checkpoint import Checkpointer
 from hpc_dl.checkpoint.format.reader import CheckpointFiles, TensorInFiles
 from hpc_dl.comm.tcp.member import Member
 
+pytestmark = pytest.mark.system
+
 torch.manual_seed(0)
 #: The first layer is cut, the others are dealt out.
 MODEL = torch.nn.Sequential(torch.nn.Linear(512, 128), torch.nn.Tanh(), torch.nn.Linear(128, 1))
