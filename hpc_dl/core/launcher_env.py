@@ -54,6 +54,18 @@ TIMELINE = "HOROVOD_TIMELINE"
 RUN_DIR, NEW_RUN_DIR = "HPC_DL_RUN_DIR", "HPC_DL_NEW_RUN_DIR"
 #: The Unix time at which `hpc-dl launch` began, and its number of hosts, separated by a space.
 LAUNCHED = "HPC_DL_LAUNCHED"
+#: The spec of the communicator that ``init()`` uses by default.
+COMM = "HPC_DL_COMM"
+#: Set if a launcher has restarted the command within the same run.
+STARTED_BEFORE = "HPC_DL_STARTED_BEFORE"
+#: The socket at which the ranks of a node reach `hpc-dl launch`.
+LAUNCH_SOCKET = "HPC_DL_LAUNCH_SOCKET"
+#: Set for the processes of a Slurm job that the supervisor runs.
+SUPERVISOR = "HPC_DL_SUPERVISOR"
+#: The trackers that receive the reported metrics.
+TRACKERS = "HPC_DL_TRACKERS"
+#: The root of the temporary mirror in which a job with a code snapshot runs.
+MIRROR = "HPC_DL_MIRROR"
 
 
 class _Variables(NamedTuple):
@@ -290,7 +302,7 @@ RANK_PROCESS = "HPC_DL_RANK_PROCESS"
 _START_VARIABLES = (
     *("PMIX_NAMESPACE", "PMIX_RANK", "OMPI_COMM_WORLD_RANK", "PMI_RANK", "PMI_FD", "PMI_PORT"),
     *("SLURM_STEP_ID", "SLURM_PROCID", "HOROVOD_RANK", "HOROVOD_GLOO_RENDEZVOUS_PORT"),
-    *("TORCHELASTIC_ERROR_FILE", "HPC_DL_LAUNCH_SOCKET", ROSTER, RANK),
+    *("TORCHELASTIC_ERROR_FILE", LAUNCH_SOCKET, ROSTER, RANK),
     *("SLURM_JOB_ID", "PBS_JOBID", "PALS_APID", "FLUX_JOB_ID"),  # a rank may have submitted it
     *("FLUX_TASK_RANK", "LSB_JOBID"),
 )
@@ -352,7 +364,7 @@ def scheduled_job(environ: Mapping[str, str] = os.environ) -> tuple[str, int]:
 def was_started_before() -> bool:
     """Return whether a scheduler or launcher has restarted this command within the same run."""
     by_torchrun = _number(os.environ.get("TORCHELASTIC_RESTART_COUNT")) or 0
-    return scheduled_job()[1] + by_torchrun > 0 or "HPC_DL_STARTED_BEFORE" in os.environ
+    return scheduled_job()[1] + by_torchrun > 0 or STARTED_BEFORE in os.environ
 
 
 def start_timeout(default: float = 600.0) -> float:
@@ -463,6 +475,6 @@ def real_path(path: str | os.PathLike[str]) -> str:
     A job with a code snapshot runs in a temporary mirror of the project, from which its new files
     are moved to the project itself.
     """
-    resolved, mirror = os.path.realpath(path), os.environ.get("HPC_DL_MIRROR")
+    resolved, mirror = os.path.realpath(path), os.environ.get(MIRROR)
     is_inside = mirror and resolved.startswith(mirror + os.sep)
     return resolved.removeprefix(mirror or "") if is_inside else resolved

@@ -7,7 +7,7 @@ framework. ``ml_dtypes``, whose import can take a second, is imported on first u
 import functools
 import sys
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar, Union
 
 import numpy as np
 from numpy.typing import NDArray
@@ -15,12 +15,18 @@ from numpy.typing import NDArray
 from hpc_dl.errors import UnsupportedError
 
 if TYPE_CHECKING:
+    import torch
+
     #: bfloat16 as a NumPy type.
     BFLOAT16: np.dtype[np.generic]
     #: 16-bit floats: summed in float32 and rounded once.
     HALF_TYPES: tuple[np.dtype[Any], np.dtype[np.generic]]
 
 Array = NDArray[Any]
+#: A NumPy array or a torch tensor on any device. ``Union`` accepts a quoted name; ``|`` does not.
+ArrayOrTensor: TypeAlias = Union[Array, "torch.Tensor"]
+#: The same, for a function whose result is of the same kind as its argument.
+ArrayOrTensorT = TypeVar("ArrayOrTensorT", Array, "torch.Tensor")
 _FLOAT16 = np.dtype(np.float16)
 
 
