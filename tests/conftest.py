@@ -61,6 +61,16 @@ FIRST = (
 
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "accelerator: uses the fixture on_accelerator")
+    config.addinivalue_line("markers", "unmodified_torch: starts programs without quick_start")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
+    """Apply the marker ``unmodified_torch``, also to the programs that a test's fixtures start."""
+    with pytest.MonkeyPatch.context() as patch:
+        if item.get_closest_marker("unmodified_torch"):
+            patch.setenv("HPC_DL_TEST_UNMODIFIED", "1")
+        return (yield)
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:

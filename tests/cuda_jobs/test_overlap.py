@@ -5,6 +5,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.unmodified_torch
+
 #: The most MiB that a compiled step may take. DDP with bucket views takes 220.
 PEAKS = {"DistributedOptimizer": 220.5, "ZeRO-1": 200.5, "ZeRO-2": 200.5}
 OTHERS = "2 passes per step", "ZeRO-1, gather_during_forward", "ZeRO-2, bf16", "int8", "PowerSGD"

@@ -16,6 +16,7 @@ COLUMNS = ("plain", "compiled", "shard", "compression", "diloco", "resumed", "re
 TIMEOUT = 900
 
 pytestmark = [
+    pytest.mark.unmodified_torch,
     pytest.mark.skipif(not importlib.util.find_spec("e3nn"), reason="run make test-ecosystem"),
     pytest.mark.timeout(4 * TIMEOUT),
 ]

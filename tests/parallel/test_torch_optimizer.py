@@ -105,12 +105,12 @@ def test_predivide_factor_does_not_change_the_average(rows):
 
 @pytest.mark.parametrize("compression", ["fp16", "bf16", hvd.Compression.fp16])
 def test_compressed_gradients_are_the_average_to_their_precision(compression):
-    net = model(torch.float32)
+    # The wrapped model's gradients are already averaged when backward returns.
+    net, unwrapped = model(torch.float32), model(torch.float32)
     optimizer = sgd(net, compression=compression)
-    for p in net.parameters():
-        p.grad = None
-    loss_of(net, *shard(0, 12 * hvd.size(), torch.float32)).backward()
-    local = [p.grad.clone() for p in net.parameters()]
+    for each in (net, unwrapped):
+        loss_of(each, *shard(0, 12 * hvd.size(), torch.float32)).backward()
+    local = [p.grad for p in unwrapped.parameters()]
     optimizer.synchronize()
     relative = 2.0**-7 if compression == "bf16" else 2.0**-9
     for p, mine in zip(net.parameters(), local, strict=True):
@@ -132,22 +132,28 @@ def test_compression_halves_the_bytes():
     assert (sent[0] > 0) == (hvd.size() > 1)
 
 
-class Negated(hvd.Compressor):
-    """Send the negative: an own compressor whose payload is not the gradient."""
-
-    @staticmethod
-    def compress(tensor):
-        return -tensor, None
-
-    @staticmethod
-    def decompress(tensor, ctx):
-        return -tensor
-
-
 def test_an_own_compressor_is_used(rows):
+    compressed, decompressed = [], []
+
+    class Negated(hvd.Compressor):
+        """Sends the negative, so that the payload is not the gradient."""
+
+        @staticmethod
+        def compress(tensor):
+            compressed.append(tensor.numel())
+            return -tensor, None
+
+        @staticmethod
+        def decompress(tensor, ctx):
+            decompressed.append(tensor.numel())
+            return -tensor
+
     alone = train_alone(OPTIMIZERS["sgd"], 3, rows, torch.float64)
     together = train_sharded(OPTIMIZERS["sgd"], 3, rows, torch.float64, compression=Negated)
     assert furthest(alone, together) <= 1e-10
+    if hvd.size() > 1:
+        values = sum(p.numel() for p in together.parameters())
+        assert sum(compressed) == sum(decompressed) == 3 * values
 
 
 @pytest.mark.parametrize("passes", [2, 3])

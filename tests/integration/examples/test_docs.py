@@ -22,7 +22,7 @@ PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").r
 #: Seconds for a launch, in which some thirty scripts may run in turn beside other tests.
 TIMEOUT = 600
 
-pytestmark = pytest.mark.timeout(TIMEOUT + 60)
+pytestmark = [pytest.mark.timeout(TIMEOUT + 60), pytest.mark.unmodified_torch]
 
 LANGUAGES = {"sh", "python", "text"}
 

@@ -174,6 +174,7 @@ def test_a_pipeline_accumulates_in_bf16(tmp_path: Path, on_accelerator: dict[str
 
 @pytest.mark.slow
 @pytest.mark.parametrize("job", ["digits", "language"])
+@pytest.mark.unmodified_torch
 def test_a_compiled_job_trains_like_an_eager_one(
     job: str, tmp_path: Path, on_accelerator: dict[str, str]
 ) -> None:
@@ -204,6 +205,7 @@ def test_a_compiled_job_trains_like_an_eager_one(
 
 
 @pytest.mark.slow
+@pytest.mark.unmodified_torch
 def test_the_language_job_compiles_on_a_mesh_and_resumes_uncompiled(tmp_path: Path) -> None:
     setup, check = tmp_path / "setup.py", tmp_path / "check.py"
     setup.write_text("import torch\ntorch.compiler.set_default_backend('eager')\n")

@@ -118,6 +118,7 @@ def test_a_killed_script_repeats_the_steps_after_its_own_checkpoint(
 
 
 @pytest.mark.slow
+@pytest.mark.unmodified_torch
 def test_a_compiled_optimizer_is_seen_without_further_graph_breaks(
     launch: Launch, tmp_path: Path
 ) -> None:

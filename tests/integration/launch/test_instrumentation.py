@@ -8,6 +8,8 @@ from pathlib import Path
 import pytest
 from launches import TIMEOUT, WAIT_FOR_GO, Launch, Start
 
+pytestmark = pytest.mark.unmodified_torch
+
 WATCH = """
 from hpc_dl.health import instrumentation as hooks
 hooks.watch_steps(); hooks.watch_loaders(); hooks.watch_keras(); hooks.watch_files(lambda _: None)

@@ -27,6 +27,8 @@ from launches import (
 from hpc_dl.cli import main
 from hpc_dl.launch import job
 
+pytestmark = pytest.mark.unmodified_torch
+
 
 def test_a_lost_rank_ends_the_job_without_mpirun(
     monkeypatch: pytest.MonkeyPatch,

@@ -19,6 +19,8 @@ from launches import (
 )
 from waiting import wait_until
 
+pytestmark = pytest.mark.unmodified_torch
+
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_a_signal_to_the_launcher_ends_every_rank(start: Start, number: signal.Signals) -> None:

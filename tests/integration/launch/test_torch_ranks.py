@@ -6,7 +6,11 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from hpc_dl.launch.slurm.supervisor import free_port
+
+pytestmark = pytest.mark.unmodified_torch
 
 SCRIPT = """
 import os

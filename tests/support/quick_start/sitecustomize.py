@@ -5,7 +5,8 @@ functions that do nothing outside of compiled code. Keras and TensorFlow import 
 filters sound and converts models for telephones, 3 s. A quarter of the rest goes to the garbage
 collector, which searches the objects of the frameworks again and again, and once more at the exit.
 ``tests/conftest.py`` puts this folder on ``PYTHONPATH``, where Python finds this file when it
-starts.
+starts. Users have none of these changes, so tests with the marker ``unmodified_torch`` turn them
+all off with ``HPC_DL_TEST_UNMODIFIED=1``.
 
 With ``HPC_DL_TEST_DEVICE=sim``, importing torch also installs the simulated accelerator.
 """
@@ -13,7 +14,7 @@ With ``HPC_DL_TEST_DEVICE=sim``, importing torch also installs the simulated acc
 import gc
 import os
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec, PathFinder
 from threading import RLock
@@ -145,17 +146,31 @@ def _install_simulator() -> None:
     simulator.install()
 
 
-def _freeze_after(loader: Any) -> None:
-    """Hide the objects that there are from the garbage collector when a loader has run."""
+def _after_loading(loader: Any, action: Callable[[], None]) -> None:
+    """Call ``action`` when a loader has run its module."""
     load = loader.exec_module
 
     def exec_module(module: ModuleType) -> None:
         load(module)
-        if module.__name__ == "torch" and os.environ.get("HPC_DL_TEST_DEVICE") == "sim":
-            _install_simulator()
-        gc.freeze()
+        action()
 
     loader.exec_module = exec_module
+
+
+class SimulatorFinder(MetaPathFinder):
+    """Installs the simulated accelerator when torch has been imported."""
+
+    def find_spec(
+        self, name: str, path: Sequence[str] | None, target: ModuleType | None = None
+    ) -> ModuleSpec | None:
+        """Return what the other finders say of torch."""
+        if name != "torch":
+            return None
+        others = sys.meta_path[sys.meta_path.index(self) + 1 :]
+        spec = next(filter(None, (finder.find_spec(name, path) for finder in others)), None)
+        if spec is not None:
+            _after_loading(spec.loader, _install_simulator)
+        return spec
 
 
 class LazyFinder(MetaPathFinder):
@@ -173,9 +188,12 @@ class LazyFinder(MetaPathFinder):
         if spec is not None and name in LATE:
             spec.loader = LazyLoader(spec.loader)
         elif spec is not None and spec.loader is not None:
-            _freeze_after(spec.loader)
+            _after_loading(spec.loader, gc.freeze)
         return spec
 
 
-sys.meta_path.insert(0, LazyFinder())
-gc.set_threshold(50_000)
+if not os.environ.get("HPC_DL_TEST_UNMODIFIED"):
+    sys.meta_path.insert(0, LazyFinder())
+    gc.set_threshold(50_000)
+if os.environ.get("HPC_DL_TEST_DEVICE") == "sim":
+    sys.meta_path.insert(0, SimulatorFinder())
