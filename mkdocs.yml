@@ -56,6 +56,7 @@ nav:
           - reference/slurm.md
           - reference/snapshot.md
           - reference/resuming.md
+          - reference/sampler.md
           - reference/data-sources.md
           - reference/parallelism.md
           - reference/compression.md
@@ -68,6 +69,7 @@ nav:
       - reference/extending.md
   - Internals:
       - architecture.md
+      - reference/internals.md
       - benchmarks.md
       - repository/CONTRIBUTING.md
       - repository/CHANGELOG.md

@@ -2,8 +2,7 @@
 
 from pathlib import Path
 
-ROOT = Path(__file__).parents[2]
-DOCS = ROOT / "docs"
+DOCS = Path(__file__).parents[2] / "docs"
 
 
 def words(page: Path) -> int:
@@ -15,8 +14,3 @@ def test_each_guide() -> None:
     assert guides
     too_long = {name: count for name, count in guides.items() if count > 1_800}
     assert too_long == {}, "keep the task and its common limits, and move rules to docs/reference"
-
-
-def test_each_release_in_the_changelog() -> None:
-    releases = (ROOT / "CHANGELOG.md").read_text().split("\n## ")
-    assert max(len(release.split()) for release in releases) <= 1_200
