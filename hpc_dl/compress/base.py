@@ -172,7 +172,7 @@ class Compressor(ABC):
         return super().__new__(cls)
 
     @property
-    def row_dtype(self) -> np.dtype[Any] | None:
+    def row_dtype(self) -> np.dtype[np.generic] | None:
         """Data type for sending the rows of sparse gradients. None leaves them unchanged."""
         return None
 

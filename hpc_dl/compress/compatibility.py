@@ -10,10 +10,10 @@ afterward.
 """
 
 from collections.abc import Callable, Iterable
-from typing import Any, Literal, NamedTuple
+from typing import Literal, NamedTuple
 
 from hpc_dl.compress.base import Compressor, TensorCodec
-from hpc_dl.compress.policy import Auto, Policy, policy_of
+from hpc_dl.compress.policy import DEFAULT_CANDIDATES, Auto, Policy, PolicySpec, policy_of
 from hpc_dl.compress.registry import BUILT_IN, make
 from hpc_dl.compress.scheme import Scheme
 from hpc_dl.errors import OptionError
@@ -45,7 +45,7 @@ class OptimizerTraits(NamedTuple):
 UNKNOWN = OptimizerTraits("optimizer", "other")
 
 
-def unchecked(compression: Any) -> Policy:
+def unchecked(compression: PolicySpec) -> Policy:
     """Allow a compressor with any optimizer, even if the pair is known not to converge.
 
     Args:
@@ -108,7 +108,7 @@ def check_optimizer(optimizer: OptimizerTraits, policy: Policy) -> tuple[Policy,
 
 def default_candidates(family: Family) -> tuple[str, ...]:
     """Return the candidates of ``compression="auto"`` for a family of optimizers."""
-    return tuple(spec for spec in Auto().candidates if _keeps_loss(family, make(spec).name))
+    return tuple(spec for spec in DEFAULT_CANDIDATES if _keeps_loss(family, make(spec).name))
 
 
 def _keeps_loss(family: Family, name: str) -> bool:

@@ -12,6 +12,7 @@ from dataclasses import dataclass, fields
 from typing import Any, NamedTuple
 
 import numpy as np
+from numpy.typing import DTypeLike
 
 from hpc_dl.compress.base import Compressor
 from hpc_dl.compress.casts import Cast, NoCompression
@@ -20,10 +21,15 @@ from hpc_dl.core.arrays import is_bfloat16
 from hpc_dl.core.compiled_names import uncompiled_name
 from hpc_dl.errors import OptionError
 
+#: One compressor: a spec string, a mapping with a ``name`` and options, a compressor or a scheme.
+SchemeSpec = str | Mapping[str, object] | Compressor | Scheme
+
 #: By default, parameters of fewer bytes are not compressed.
 MIN_BYTES = 64 << 10
 #: By default, parameters with fewer dimensions are not compressed.
 MIN_NDIM = 2
+#: The schemes from which ``compression="auto"`` chooses, starting with the least lossy.
+DEFAULT_CANDIDATES = ("none", "fp16", "int8", "int4", "powersgd:rank=4", "topk")
 _UNCOMPRESSED = Scheme(NoCompression())
 #: For each float option of ``Limits``: its validator, and a description of the valid range.
 _ALLOWED: dict[str, tuple[Callable[[float], bool], str]] = {
@@ -70,7 +76,7 @@ class Limits:
 class Auto(NamedTuple):
     """Settings of ``compression="auto"``, which picks a scheme by timing uncompressed steps."""
 
-    candidates: tuple[Any, ...] = ("none", "fp16", "int8", "int4", "powersgd:rank=4", "topk")
+    candidates: tuple[SchemeSpec, ...] = DEFAULT_CANDIDATES
     """Schemes in order of preference, starting with the least lossy.
 
     Of the default list, only those that keep the loss with the optimizer are considered.
@@ -90,7 +96,7 @@ class Rule(NamedTuple):
     min_bytes: int = MIN_BYTES
     min_ndim: int = MIN_NDIM
 
-    def matches(self, name: str, shape: Sequence[int], dtype: Any) -> bool:
+    def matches(self, name: str, shape: Sequence[int], dtype: DTypeLike) -> bool:
         """Return whether the rule applies to a parameter."""
         nbytes = int(np.prod(shape, dtype=np.int64)) * np.dtype(dtype).itemsize
         name, pattern = uncompiled_name(name), uncompiled_name(self.pattern)
@@ -166,7 +172,7 @@ class Policy(NamedTuple):
         """Whether all gradients are sent uncompressed, or with the same cast."""
         return self.cast is not None
 
-    def describe_type(self, dtype: Any) -> str:
+    def describe_type(self, dtype: object) -> str:
         """Describe a gradient's data type and compression, for comparison between ranks."""
         name = str(getattr(dtype, "name", dtype))
         text = self.describe()
@@ -184,7 +190,7 @@ class Policy(NamedTuple):
             parts.append(f"seed={self.seed}")
         return "; ".join(parts)
 
-    def wire_format(self, name: str, shape: Sequence[int], dtype: Any) -> WireFormat:
+    def wire_format(self, name: str, shape: Sequence[int], dtype: DTypeLike) -> WireFormat:
         """Return the format in which a parameter's gradient is sent.
 
         Only real floating-point gradients are compressed, regardless of the rules. If any rule
@@ -201,9 +207,14 @@ class Policy(NamedTuple):
             scheme = scheme._replace(momentum=momentum)
         return _wire_format(scheme, dtype)
 
-    def travel(self, name: str, shape: Sequence[int], dtype: Any) -> WireFormat:
+    def travel(self, name: str, shape: Sequence[int], dtype: DTypeLike) -> WireFormat:
         """Former name of ``wire_format``."""
         return self.wire_format(name, shape, dtype)
+
+
+#: Any value that ``policy_of`` accepts. The second item of a pair is a ``SchemeSpec``, but type
+#: checkers infer ``object`` for it in a list that mixes strings with compressors.
+PolicySpec = SchemeSpec | Policy | Auto | Rule | Sequence[Rule | tuple[str, object]]
 
 
 def _is_real(dtype: np.dtype[Any]) -> bool:
@@ -211,7 +222,7 @@ def _is_real(dtype: np.dtype[Any]) -> bool:
 
 
 def only(
-    pattern: str, compression: Any, min_bytes: int = MIN_BYTES, min_ndim: int = MIN_NDIM
+    pattern: str, compression: SchemeSpec, min_bytes: int = MIN_BYTES, min_ndim: int = MIN_NDIM
 ) -> Rule:
     """Create a rule that compresses only the parameters whose names match a glob pattern.
 
@@ -226,7 +237,7 @@ def only(
 
 
 def policy_of(
-    compression: Any,
+    compression: PolicySpec,
     *,
     limits: Limits | Mapping[str, Any] | None = None,
     seed: int | None = None,
@@ -256,7 +267,7 @@ def policy_of(
         name = compression.get("name")
         own = registry.options_of(registry.find(name)) if isinstance(name, str) else {}
         ours = [key for key in ("limits", "seed") if key in compression and key not in own]
-        given = {key: compression[key] for key in ours}
+        given: dict[str, Any] = {key: compression[key] for key in ours}
         compression = {key: compression[key] for key in compression if key not in given}
         limits, seed = given.get("limits", limits), given.get("seed", seed)
     policy = _policy(compression)
@@ -349,7 +360,7 @@ def _scheme(compression: Any) -> Scheme:
     )
 
 
-def shared_momentum(compression: Any, beta: float, freeze_step: int) -> Policy:
+def shared_momentum(compression: SchemeSpec, beta: float, freeze_step: int) -> Policy:
     """Return the policy of 1-bit Adam and 1-bit LAMB, which average momentum after a warm-up.
 
     Gradients are averaged uncompressed until ``freeze_step``, and compressed momentum afterward

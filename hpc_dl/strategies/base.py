@@ -13,6 +13,8 @@ from enum import StrEnum
 from types import MappingProxyType
 from typing import Any, ClassVar, NamedTuple, Protocol
 
+import numpy as np
+
 from hpc_dl.comm.protocol import Array
 from hpc_dl.compress import Policy, Unit
 from hpc_dl.sync import Traffic
@@ -165,7 +167,7 @@ class Model(Protocol):
 
     unit: Unit
     """The position of each parameter in the flat arrays."""
-    dtype: Any
+    dtype: np.dtype[Any]
     """The NumPy dtype of the flat arrays."""
     whole: bool
     """Whether the optimizer needs unsplit parameters, as LAMB and clipping by norm do."""

@@ -6,7 +6,6 @@ the strategy's name.
 
 from collections.abc import Mapping
 from dataclasses import fields
-from typing import Any
 
 from hpc_dl.core.launcher_env import rank_label
 from hpc_dl.core.plugins import Registry, typed_options
@@ -15,6 +14,9 @@ from hpc_dl.errors import OptionError
 from hpc_dl.strategies.base import Strategy
 
 GROUP = "hpc_dl.strategies"
+
+#: A spec string, a mapping with a ``name`` and options, or a strategy.
+StrategySpec = str | Mapping[str, object] | Strategy
 
 #: Name of a built-in strategy -> module and class.
 BUILT_IN: dict[str, tuple[str, str]] = {
@@ -45,7 +47,7 @@ STRATEGIES: Registry[Strategy] = Registry(
 names, find = STRATEGIES.names, STRATEGIES.find
 
 
-def make(spec: "str | Mapping[str, Any] | Strategy | None") -> Strategy:
+def make(spec: StrategySpec | None) -> Strategy:
     """Create a strategy from its spec.
 
     Args:

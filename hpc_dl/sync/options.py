@@ -4,10 +4,11 @@ import functools
 import itertools
 import logging
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from hpc_dl.comm import Op
 from hpc_dl.compress import Policy, policy_of
+from hpc_dl.compress.policy import PolicySpec
 from hpc_dl.errors import OptionError
 from hpc_dl.sync.parameters import unwrap_variable
 from hpc_dl.sync.reducer import DENSE, check_op
@@ -19,6 +20,20 @@ if TYPE_CHECKING:
 
 Names = tuple[str, ...]
 log = logging.getLogger("hpc_dl.compress")
+
+
+class HorovodCompressor(Protocol):
+    """A class or object with Horovod's compressor interface, for the tensors of one framework."""
+
+    def compress(self, tensor: Any, /) -> tuple[Any, Any]:
+        """Return the tensor to send, and the context for ``decompress``."""
+
+    def decompress(self, tensor: Any, ctx: Any, /) -> Any:
+        """Restore a reduced tensor, given the context from ``compress``."""
+
+
+#: Any value that the ``compression`` argument of an optimizer or a gradient tape accepts.
+CompressionSpec = PolicySpec | HorovodCompressor
 
 
 class GradientOptions(NamedTuple):

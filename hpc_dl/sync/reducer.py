@@ -15,6 +15,7 @@ from hpc_dl.comm.streams import disturbs_capture, has_device_streams, submit_on_
 from hpc_dl.compress import Policy, Scheme
 from hpc_dl.compress.policy import WireFormat
 from hpc_dl.core.arrays import BucketLayout, Parameter, is_device_tensor, plan
+from hpc_dl.core.arrays.convert import ArrayOrTensor
 from hpc_dl.core.arrays.gpus import DeviceTimer
 from hpc_dl.errors import OptionError, RanksJoinedError
 from hpc_dl.former_names import renamed_keywords
@@ -24,6 +25,8 @@ from hpc_dl.sync.traffic import Traffic, allreduce_bytes
 from hpc_dl.world.group import as_elastic
 
 if TYPE_CHECKING:
+    import torch
+
     from hpc_dl.sync.bucket_compression import BucketCompression
 
 #: The bucket size in bytes on the host.
@@ -48,13 +51,13 @@ class Reducer:
         layout: BucketLayout,
         op: Op = Op.AVERAGE,
         scale: float = 1.0,
-        buffers: Sequence[Any] | None = None,
+        buffers: Sequence[ArrayOrTensor] | None = None,
         agree: Callable[[], object] | None = None,
         name: str | None = None,
         compression: "BucketCompression | None" = None,
         dense_bytes: int | None = None,
         confirm: Callable[[bool], bool] | None = None,
-        skip_agreement: Callable[[], bool] = bool,
+        skip_agreement: Callable[[], bool] | None = None,
     ):
         """Allocate the buckets. Collective: every rank must call it.
 
@@ -92,7 +95,7 @@ class Reducer:
             self.buffers[0].device if count and is_device_tensor(self.buffers[0]) else None
         )
         """The ``torch.device`` of the buckets; None if they are arrays on the host."""
-        self._skip_agreement = bool if self.device is None else skip_agreement
+        self._skip_agreement = None if self.device is None else skip_agreement
         self._timer = None
         if self.device is not None and has_device_streams(comm):
             self._timer = DeviceTimer(self.device)
@@ -148,7 +151,7 @@ class Reducer:
     takes_place_of = can_reduce_in_place  # its name in the first release
 
     @renamed_keywords(instead="gradient")
-    def ready(self, bucket: int, gradient: Any = None, count: int = 1) -> None:
+    def ready(self, bucket: int, gradient: ArrayOrTensor | None = None, count: int = 1) -> None:
         """Mark ``count`` more gradients of ``bucket`` as ready, and start the full buckets.
 
         Args:
@@ -252,8 +255,14 @@ class Reducer:
         else:
             self._agree_and_combine(bucket)
 
+    def _skips_agreement(self, bucket: int) -> bool:
+        """Return whether a bucket is reduced without ``agree``; the first of a step never is."""
+        if self._skip_agreement is None or bucket == 0 or not self._agreed:
+            return False
+        return self._skip_agreement()
+
     def _agree_and_combine(self, bucket: int) -> None:
-        if self._agree is not None and not (bucket and self._agreed and self._skip_agreement()):
+        if self._agree is not None and not self._skips_agreement(bucket):
             self._agree()
             self._agreed = True
         self._combine(bucket)
@@ -276,13 +285,13 @@ def make_reducer(
     groups: Sequence[Sequence[str]] = (),
     plain: Collection[str] = (),
     scale: float = 1.0,
-    make_buffers: Callable[[BucketLayout], list[Any]] | None = None,
+    make_buffers: Callable[[BucketLayout], Sequence[ArrayOrTensor]] | None = None,
     agree: Callable[[], object] | None = None,
     confirm: Callable[[bool], bool] | None = None,
     name: str | None = None,
     clock: Clock | None = None,
-    device: Any = None,
-    skip_agreement: Callable[[], bool] = bool,
+    device: "torch.device | None" = None,
+    skip_agreement: Callable[[], bool] | None = None,
 ) -> Reducer:
     """Plan buckets and create their reducer. Collective: every rank must call it.
 

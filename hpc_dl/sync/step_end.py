@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from hpc_dl.core.arrays import Parameter
 from hpc_dl.core.arrays.gpus import gpu_module, has_streams
 from hpc_dl.sync.optimizer_compression import OptimizerCompression
-from hpc_dl.sync.step_monitor import end_step
+from hpc_dl.sync.step_monitor import MEASURE_STEPS, end_step
 from hpc_dl.world.group import Group
 
 
@@ -76,7 +76,7 @@ class StepEnd:
         """
         self._group, self._compression = group, compression
         self._recorder = None
-        if records and "HPC_DL_MEASURE_STEPS" in os.environ:
+        if records and MEASURE_STEPS in os.environ:
             from hpc_dl.sync.auto.step_recorder import StepRecorder
 
             self._recorder = StepRecorder.make(group)

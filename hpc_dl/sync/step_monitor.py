@@ -52,6 +52,8 @@ log = logging.getLogger("hpc_dl")
 
 #: The seconds between two comparisons; 0 disables them. It must be equal on all ranks.
 SECONDS = "HPC_DL_STEP_TIMES_SECONDS"
+#: The variable that makes a run record its steps for ``hpc-dl plan --from``.
+MEASURE_STEPS = "HPC_DL_MEASURE_STEPS"
 DEFAULT_SECONDS = 10.0
 #: The steps before the first comparison, since the first steps compile and allocate memory.
 FIRST_STEPS = 5

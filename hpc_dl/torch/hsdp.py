@@ -16,6 +16,7 @@ from hpc_dl.errors import (
     OptionError,
     UnsupportedError,
 )
+from hpc_dl.sync.options import CompressionSpec
 from hpc_dl.torch.ddp.comm_hook import CommHookState
 from hpc_dl.torch.parallel.sharding import (
     REPLICATE,
@@ -31,6 +32,8 @@ from hpc_dl.world import current, is_initialized
 
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
+
+    from hpc_dl.strategies.registry import StrategySpec
 
 
 def node_mesh(
@@ -111,11 +114,11 @@ def _nodes() -> list[str]:
 
 def shard_in_node(
     model: torch.nn.Module,
-    compression: Any = "none",
+    compression: CompressionSpec = "none",
     *,
     mesh: "DeviceMesh | None" = None,
     layers: Sequence[torch.nn.Module] | None = None,
-    strategy: Any = None,
+    strategy: "StrategySpec | None" = None,
     **options: Any,
 ) -> CommHookState:
     """Shard a model within each node, and average its gradients across nodes (HSDP).

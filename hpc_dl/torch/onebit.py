@@ -8,15 +8,17 @@ aggressively as that of SGD.
 
 import logging
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, overload
 
 import torch
+from torch.optim.optimizer import ParamsT
 
 from hpc_dl.compress import Policy
-from hpc_dl.compress.policy import shared_momentum
+from hpc_dl.compress.policy import SchemeSpec, shared_momentum
 from hpc_dl.errors import OptionError, UnsupportedError
 from hpc_dl.torch.memory import to_dense
+from hpc_dl.torch.parameters import LossT
 
 log = logging.getLogger("hpc_dl")
 
@@ -36,7 +38,7 @@ class SharedMomentum(torch.optim.Optimizer, ABC):
 
     def __init__(
         self,
-        params: Iterable[Any],
+        params: ParamsT,
         lr: float = 1e-3,
         *,
         freeze_step: int,
@@ -44,7 +46,7 @@ class SharedMomentum(torch.optim.Optimizer, ABC):
         eps: float = 1e-8,
         weight_decay: float = 0.0,
         floor: float = 0.1,
-        compression: Any = "onebit",
+        compression: SchemeSpec = "onebit",
         others: Mapping[str, Any] | None = None,
     ):
         """Initialize the optimizer; see ``OneBitAdam`` for the arguments.
@@ -107,8 +109,14 @@ class SharedMomentum(torch.optim.Optimizer, ABC):
         _check_beta([*self.param_groups, options])
         super().add_param_group(param_group)
 
+    @overload
+    def step(self, closure: None = None) -> None: ...
+
+    @overload
+    def step(self, closure: Callable[[], LossT]) -> LossT: ...
+
     @torch.no_grad()
-    def step(self, closure: Callable[[], Any] | None = None) -> Any:
+    def step(self, closure: Callable[[], LossT] | None = None) -> LossT | None:
         """Perform a single optimization step.
 
         Raises:
@@ -264,7 +272,7 @@ class OneBitLamb(SharedMomentum):
 
     def __init__(
         self,
-        params: Iterable[Any],
+        params: ParamsT,
         lr: float = 1e-3,
         *,
         freeze_step: int,

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from numbers import Real
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast, overload
 
 import torch
 
@@ -23,6 +23,7 @@ from hpc_dl.core.dynamo import calls_user_code
 from hpc_dl.errors import OptionError, UnsupportedError
 from hpc_dl.sync import Saved, Traffic, state_of_rank
 from hpc_dl.sync.options import (
+    CompressionSpec,
     GradientOptions,
     check_shared_momentum,
     compatible_compression,
@@ -35,6 +36,7 @@ from hpc_dl.torch.compression import Compression, find_compressor, parse_gradien
 from hpc_dl.torch.functions import broadcast_state_dict
 from hpc_dl.torch.parameters import (
     MICROBATCHES,
+    LossT,
     NamedParameters,
     SharedParamGroups,
     as_one_bit,
@@ -51,6 +53,8 @@ from hpc_dl.world import ProcessSet, global_process_set
 if TYPE_CHECKING:
     from hpc_dl.compress.compatibility import OptimizerTraits
     from hpc_dl.strategies import StepResult
+    from hpc_dl.strategies.registry import StrategySpec
+    from hpc_dl.torch.zero import ShardedOptimizer
 
 log = logging.getLogger("hpc_dl")
 
@@ -58,18 +62,18 @@ log = logging.getLogger("hpc_dl")
 def DistributedOptimizer(  # noqa: N802  (Horovod's name)
     optimizer: torch.optim.Optimizer,
     named_parameters: Iterable[tuple[str, torch.nn.Parameter]] | None = None,
-    compression: Any = Compression.none,
+    compression: CompressionSpec = Compression.none,
     backward_passes_per_step: int = 1,
     op: Op = Op.AVERAGE,
     gradient_predivide_factor: float = 1.0,
     num_groups: int = 0,
-    groups: Any = None,
+    groups: int | Sequence[Sequence[torch.Tensor]] | None = None,
     sparse_as_dense: bool = False,
     process_set: ProcessSet = global_process_set,
     guard: bool = True,
-    strategy: Any = None,
+    strategy: "StrategySpec | None" = None,
     shard: str | None = None,
-) -> Any:
+) -> "WrappedOptimizer":
     """Wrap an optimizer so that it steps with gradients reduced across all ranks.
 
     Gradients are all-reduced in buckets, overlapped with the backward pass. The result shares its
@@ -135,7 +139,8 @@ def DistributedOptimizer(  # noqa: N802  (Horovod's name)
                 "strategy": strategy is not None,
                 "shard": shard is not None,
             }
-            return workers.wrap(optimizer, named, [name for name in given if given[name]])
+            options_given = [name for name in given if given[name]]
+            return cast("WrappedOptimizer", workers.wrap(optimizer, named, options_given))
     _check_plain(named, process_set)
     compressor = parse_gradient_compression(compression)
     options = gradient_options(
@@ -170,7 +175,7 @@ def DistributedOptimizer(  # noqa: N802  (Horovod's name)
             other.wait_for_weights()  # Sharding moves them.
         sharded = sharded_parameters(optimizer, named, options, shard)
         division = [ShardedOptimizer if sharded else WholeOptimizer]
-    wrapped = with_mixins(optimizer, _Distributed, *division)
+    wrapped: WrappedOptimizer = with_mixins(optimizer, _Distributed, *division)
     if sharded is not None:
         wrapped._sharded = sharded
     passes = backward_passes_per_step * count_microbatches(named)
@@ -204,9 +209,9 @@ def _apply_strategy(
     optimizer: torch.optim.Optimizer,
     named: NamedParameters,
     options: GradientOptions,
-    strategy: Any,
+    strategy: "StrategySpec",
     shard: str | None,
-) -> Any:
+) -> "WrappedOptimizer | None":
     """Wrap an optimizer with a strategy, or return None if that is plain all-reduce."""
     from hpc_dl.strategies import Travels, make
     from hpc_dl.strategies.allreduce import AllReduce
@@ -224,7 +229,8 @@ def _apply_strategy(
         )
     if chosen.travels is Travels.GRADIENT:
         compressor = compatible_compression(traits_of(optimizer), compressor)
-    return wrap_with_strategy(optimizer, named, chosen, compressor, options.process_set)
+    wrapped = wrap_with_strategy(optimizer, named, chosen, compressor, options.process_set)
+    return cast("WrappedOptimizer", wrapped)
 
 
 class _Distributed(SharedParamGroups):
@@ -234,8 +240,14 @@ class _Distributed(SharedParamGroups):
     averages_residuals = True
     """Lets a ``Checkpointer`` pass only the mean of the residuals to ``load_rank_states``."""
 
+    @overload
+    def step(self, closure: None = None) -> None: ...
+
+    @overload
+    def step(self, closure: Callable[[], LossT]) -> LossT: ...
+
     @calls_user_code
-    def step(self, closure: Any = None) -> Any:
+    def step(self, closure: Callable[[], LossT] | None = None) -> LossT | None:
         """Finish reducing the gradients, then update the parameters.
 
         Args:
@@ -251,12 +263,14 @@ class _Distributed(SharedParamGroups):
             if not synchronizer.synchronized or synchronizer.has_gradients():
                 self._synchronize(in_step=True)
             elif not synchronizer.synchronized_for_clipping:
+                # The message begins like Horovod's, so that a script's filter applies to it.
                 warnings.warn(
-                    "step() was called after synchronize(), which has already reduced the "
-                    "gradients; write `with optimizer.skip_synchronize(): optimizer.step()`",
+                    "optimizer.step() called without optimizer.skip_synchronize() context after "
+                    "optimizer.synchronize(), which has already reduced the gradients; write "
+                    "`with optimizer.skip_synchronize(): optimizer.step()`",
                     stacklevel=2,
                 )
-        result = synchronizer.take_step(lambda: own_step(closure))
+        result: LossT | None = synchronizer.take_step(lambda: own_step(closure))
         self._notify_schedules()
         synchronizer.after_optimizer_step()
         return result
@@ -412,7 +426,9 @@ class _Distributed(SharedParamGroups):
     def rank_snapshot(self) -> Callable[[], Saved]:
         """Snapshot ``rank_state()`` on the device, and return a function that reads it."""
         buckets = self._synchronizer.buckets
-        return dict if buckets is None else buckets.compression_snapshot()
+        if buckets is None:
+            return _no_state
+        return buckets.compression_snapshot()
 
     def select_rank_state(self, state: Saved) -> Saved:
         """Return a rank's saved state without the parameters of other pipeline stages."""
@@ -508,6 +524,24 @@ class _Distributed(SharedParamGroups):
     def receipt(self) -> "StepResult | None":
         """Return None with all-reduce; other strategies return the result of the last step."""
         return None
+
+
+if TYPE_CHECKING:
+
+    class WrappedOptimizer(_Distributed, ShardedOptimizer, Any):
+        """The result of ``DistributedOptimizer``, as type checkers see it.
+
+        The real class is created at run time as a subclass of the given optimizer's class, for
+        which ``Any`` stands here. A script may therefore assign the result to the variable that
+        held its ``SGD``, and call the methods of its own optimizer.
+        """
+
+else:
+    WrappedOptimizer = _Distributed
+
+
+def _no_state() -> Saved:
+    return {}
 
 
 def traits_of(optimizer: torch.optim.Optimizer) -> "OptimizerTraits":

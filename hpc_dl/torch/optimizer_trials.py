@@ -188,7 +188,7 @@ def _refers_to(value: Any, ids: set[int], seen: set[int]) -> bool:
 
 
 def _trials(groups: Groups) -> Iterable[tuple[dict[str, Any], dict[int, tuple[int, ...]]]]:
-    """Return the options and numbered shapes to try, once for all groups that are alike."""
+    """Return the options and numbered shapes to try, once for all equivalent groups."""
     trials = [(_trial_options(x), dict(enumerate(_trial_shapes(x["params"])))) for x in groups]
     return {repr(trial): trial for trial in trials}.values()
 

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterable, Iterator, MutableMapping, Sequence
 from contextlib import contextmanager
 from numbers import Real
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import numpy as np
 import torch
@@ -29,6 +29,8 @@ def from_rank_0(comm: Communicator, row: Array) -> Array:
 
 #: Parameters with the names by which ranks compare them.
 NamedParameters = list[tuple[str, torch.Tensor]]
+#: The loss that the closure of an optimizer's ``step`` returns: a tensor or a number.
+LossT = TypeVar("LossT")
 #: The attribute in which a pipeline stores its number of micro-batches on each parameter.
 MICROBATCHES = "_hpc_dl_microbatches"
 #: The entries that a strategy adds to each parameter's state in ``state_dict()``.

@@ -1,7 +1,8 @@
-"""Patches of PyTorch's internals. Tested on torch 2.6 to 2.16; check them first after an upgrade.
+"""Patches of PyTorch's internals. Check them first after an upgrade of PyTorch.
 
 The optional subpackages have a ``patches.py`` of their own. The patches that must not import
 ``hpc_dl.torch`` are in ``hpc_dl.core.patches`` and ``hpc_dl.health.instrumentation``.
+docs/reference/versions.md lists the versions with which they are tested.
 """
 
 import gc
@@ -132,12 +133,16 @@ def stream_probe(device: torch.device) -> Callable[[], int]:
     ``torch.cuda.current_stream`` takes several Python calls, too many for every gradient.
     """
     if not has_streams(device):
-        return int
+        return _only_stream
     raw = getattr(torch._C, f"_{device.type}_getCurrentRawStream", None)
     if raw is not None:
         return partial(raw, device.index)
     current_stream = gpu_module(device).current_stream
     return lambda: current_stream(device).stream_id
+
+
+def _only_stream() -> int:
+    return 0
 
 
 def allow_foreach(kind: type[torch.Tensor]) -> None:

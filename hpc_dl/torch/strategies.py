@@ -10,7 +10,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, overload
 
 import numpy as np
 import torch
@@ -42,6 +42,7 @@ from hpc_dl.torch.memory import as_real, copy_to_device, copy_to_host, to_dense
 from hpc_dl.torch.onebit import SharedMomentum
 from hpc_dl.torch.parameters import (
     GLOBAL_STATE_KEYS,
+    LossT,
     NamedParameters,
     SharedParamGroups,
     before_inner_steps,
@@ -216,8 +217,14 @@ class _StrategyOptimizer(SharedParamGroups):
     _overflowed = False
     """Whether the gradients of the current step are not finite, and must not be used."""
 
+    @overload
+    def step(self, closure: None = None) -> None: ...
+
+    @overload
+    def step(self, closure: Callable[[], LossT]) -> LossT: ...
+
     @calls_user_code
-    def step(self, closure: Any = None) -> Any:
+    def step(self, closure: Callable[[], LossT] | None = None) -> LossT | None:
         """Take one step of the strategy.
 
         If a ``GradScaler`` has found an overflow on this rank, the rank drops its gradient but

@@ -4,7 +4,6 @@ On an accelerator, calls only enqueue work, so they are timed with device events
 """
 
 import functools
-import importlib
 import time
 from collections.abc import Callable, Iterable
 from typing import Any
@@ -268,13 +267,14 @@ def memory_of(device: Any) -> Memory:
     """Return the ``Memory`` of a ``torch.device``, or the host's for None."""
     if device is None:
         return Memory()
-    module = importlib.import_module("hpc_dl.sync.exchange.device")  # loads torch
-    memory: Memory = module.DeviceMemory(device)
-    return memory
+    from hpc_dl.sync.exchange.device import DeviceMemory  # loads torch
+
+    return DeviceMemory(device)
 
 
 def _has_kernels(scheme: Scheme, device: Any) -> bool:
     if device is None:
         return False
-    module = importlib.import_module("hpc_dl.compress.device")  # loads torch
-    return bool(module.has_kernels(scheme.compressor))
+    from hpc_dl.compress.device import has_kernels  # loads torch
+
+    return has_kernels(scheme.compressor)

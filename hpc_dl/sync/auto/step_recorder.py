@@ -19,6 +19,7 @@ from hpc_dl.errors import DataError
 from hpc_dl.observe import step_times as record
 from hpc_dl.sync.auto.links import Links, measure_links
 from hpc_dl.sync.auto.measure import slowest
+from hpc_dl.sync.step_monitor import MEASURE_STEPS
 from hpc_dl.world.group import Group
 
 #: The name of the file in the run directory.
@@ -72,7 +73,7 @@ class MeasuredStep(NamedTuple):
 
 log = logging.getLogger("hpc_dl")
 #: Any value but 0 enables recording.
-VARIABLE = "HPC_DL_MEASURE_STEPS"
+VARIABLE = MEASURE_STEPS
 #: The steps that are skipped, since they allocate and compile, and those that are measured.
 WARMUP, STEPS = 4, 20
 

@@ -1,7 +1,6 @@
 """Exchanges: the collectives that average a compressed bucket, chosen by the compressor's class."""
 
 import functools
-import importlib
 from typing import Any
 
 from hpc_dl.comm import Communicator
@@ -39,21 +38,23 @@ def make_exchange(
     if levels is not None and unit.size and supports_hierarchy(scheme):
         outer = HierarchicalExchange
         if device is not None:
-            resident = importlib.import_module("hpc_dl.sync.exchange.resident")  # loads torch
-            outer = resident.ResidentHierarchicalExchange
+            from hpc_dl.sync.exchange.resident import ResidentHierarchicalExchange  # loads torch
+
+            outer = ResidentHierarchicalExchange
         inner = functools.partial(make_exchange, seed=seed, device=device)
         return outer(comm, unit, scheme, levels, inner)
     if device is not None:
-        module = importlib.import_module("hpc_dl.sync.exchange.device")  # loads torch
-        exchange: Exchange = module.make_device_exchange(comm, unit, scheme, seed, device)
-        return exchange
+        from hpc_dl.sync.exchange.device import make_device_exchange  # loads torch
+
+        return make_device_exchange(comm, unit, scheme, seed, device)
     kind: type[Exchange] = GatherExchange
     # Subclasses are excluded, because they may define their own rounds.
     if type(scheme.compressor) is PowerSgd and scheme.residual == "fp32":
         kind = LowRankExchange
     elif isinstance(scheme.compressor, TensorCodec):
-        module = importlib.import_module("hpc_dl.sync.exchange.tensor_codec")  # loads torch
-        kind = module.TensorCodecExchange
+        from hpc_dl.sync.exchange.tensor_codec import TensorCodecExchange  # loads torch
+
+        kind = TensorCodecExchange
     elif isinstance(scheme.compressor, AllReduced):
         kind = RoundsExchange
     elif isinstance(scheme.compressor, Codec):

@@ -1,4 +1,4 @@
-"""Find out who calls the process group, from the stack. Tested on torch 2.6 to 2.16.
+"""Find out who calls the process group, from the stack.
 
 torch passes a process group nothing that tells DDP's C++ code from a script. Only
 ``process_group.py`` may call these functions, because they skip its frames.

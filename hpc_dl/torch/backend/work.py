@@ -138,11 +138,12 @@ def _cpp_holds_python_work() -> bool:
     """Return whether torch wraps the handles that Python returns to C++. Torch 2.6 does not."""
     base: Any = torch.distributed.ProcessGroup
 
-    class Probe(base):
+    class PythonGroup(base):
         def barrier(self, *options: Any) -> Any:
             return COMPLETED
 
-    return base.barrier(Probe(0, 1), torch._C._distributed_c10d.BarrierOptions()) is not COMPLETED
+    options = torch._C._distributed_c10d.BarrierOptions()
+    return base.barrier(PythonGroup(0, 1), options) is not COMPLETED
 
 
 CPP_HOLDS_PYTHON_WORK = _cpp_holds_python_work()

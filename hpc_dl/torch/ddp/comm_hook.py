@@ -28,6 +28,7 @@ from hpc_dl.core.arrays import Parameter, host_view, torch_view
 from hpc_dl.core.compiled_names import uncompiled, uncompiled_keys, uncompiled_name
 from hpc_dl.errors import OptionError, UnsupportedError
 from hpc_dl.sync import Saved, Traffic, state_of_rank
+from hpc_dl.sync.options import CompressionSpec
 from hpc_dl.sync.parameters import check_parameters
 from hpc_dl.torch.compression import parse_gradient_compression
 from hpc_dl.torch.ddp.patches import find_owners
@@ -81,7 +82,7 @@ Optimizers = torch.optim.Optimizer | list[torch.optim.Optimizer]
 
 
 def comm_hook(
-    compression: Any = "none",
+    compression: CompressionSpec = "none",
     guard: bool = True,
     *,
     model: torch.nn.Module | None = None,
@@ -132,7 +133,7 @@ class CommHookState:
 
     def __init__(
         self,
-        compression: Any,
+        compression: CompressionSpec,
         guard: bool = True,
         saved: Saved | None = None,
         *,

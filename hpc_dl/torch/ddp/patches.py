@@ -1,4 +1,4 @@
-"""Find what DDP and FSDP do not pass to their hooks. Tested on torch 2.6 to 2.16."""
+"""Find what DDP and FSDP do not pass to their hooks."""
 
 import gc
 import itertools

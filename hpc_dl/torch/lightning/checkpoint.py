@@ -80,8 +80,8 @@ class CheckpointCallback(Callback):
         self,
         trainer: Any,
         pl_module: Any,
-        outputs: Any,
-        batch: Any = None,
+        outputs: object,
+        batch: object = None,
         batch_idx: int = 0,
         *_: Any,
     ) -> None:

@@ -1,4 +1,4 @@
-"""Patches of Lightning's internals. Tested on Lightning 2.4 and 2.6.
+"""Patches of Lightning's internals.
 
 More are in ``hpc_dl.launch.patches``: they apply to scripts that import nothing of this package, so
 the launcher installs them without importing torch or Lightning.

@@ -24,11 +24,11 @@ class ReportLogger(Logger):
         """An empty string: restarts of a run do not get numbered directories."""
         return ""
 
-    def log_graph(self, model: Any, *args: Any, input_array: Any = None) -> None:
+    def log_graph(self, model: Any, *args: Any, input_array: object = None) -> None:
         """Remember the model's Trainer; Lightning calls this before the first step."""
         self._trainer = model.trainer
 
-    def log_hyperparams(self, params: Any, *args: Any, **kwargs: Any) -> None:
+    def log_hyperparams(self, params: object, *args: Any, **kwargs: Any) -> None:
         """Do nothing: the script's command line is recorded instead."""
 
     def log_metrics(self, metrics: Mapping[str, Any], step: int | None = None) -> None:

@@ -22,11 +22,13 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from hpc_dl.errors import UnsupportedError
+from hpc_dl.sync.options import CompressionSpec
 from hpc_dl.world import Mesh
 
 if TYPE_CHECKING:
     from transformers import PretrainedConfig
 
+    from hpc_dl.strategies.registry import StrategySpec
     from hpc_dl.torch.parallel.model import ParallelModel
 
 
@@ -36,7 +38,7 @@ def parallelize(
     *,
     activation_checkpointing: bool = False,
     dtype: torch.dtype | None = None,
-    compression: Any = "none",
+    compression: CompressionSpec = "none",
     microbatches: int | None = None,
     schedule: str = "1f1b",
     split: Sequence[str] | None = None,
@@ -45,7 +47,7 @@ def parallelize(
     device: torch.device | str | None = None,
     frozen_base: bool = False,
     compile: bool = False,
-    strategy: Any = None,
+    strategy: "StrategySpec | None" = None,
     blocks: Sequence[str] | None = None,
     cast_inputs: bool = False,
     **options: Any,

@@ -8,6 +8,11 @@ from hpc_dl.world import rank
 log = logging.getLogger("hpc_dl")
 
 
+def is_transformers_config(config: object) -> bool:
+    """Return whether an object is a config of Transformers, without importing that package."""
+    return hasattr(config, "model_type")
+
+
 def why_not_causal(config: Any) -> str | None:
     """Describe a model for which ``AutoModelForCausalLM`` is wrong; return None for all others."""
     import transformers

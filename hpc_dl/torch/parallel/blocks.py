@@ -102,7 +102,7 @@ class BlockOrder:
     still hold back the host, so a micro-batch that repeats the previous order has only one, between
     its forward and backward pass. A rank that deviates from that order first issues the all-gathers
     that the others may have started, and then meets them at that agreement. If all have deviated
-    alike, they go on, and agree on every block from then on.
+    in the same way, they go on, and agree on every block from then on.
     """
 
     def __init__(self, root: nn.Module, mesh: Mesh, predicts: bool):

@@ -16,7 +16,11 @@ from hpc_dl.checkpoint.model_metadata import FrozenBase
 from hpc_dl.checkpoint.parts.tensor_subclasses import is_dtensor, shard_of
 from hpc_dl.core.hub import import_transformers
 from hpc_dl.errors import HpcDlError, OptionError
-from hpc_dl.torch.parallel.architectures import warn_if_text_only, why_not_causal
+from hpc_dl.torch.parallel.architectures import (
+    is_transformers_config,
+    warn_if_text_only,
+    why_not_causal,
+)
 from hpc_dl.torch.parallel.initialization import initial_value
 from hpc_dl.torch.parallel.pretrained import HUB_OPTIONS, Pretrained
 from hpc_dl.torch.parallel.sharding import guard_optimizers
@@ -181,7 +185,7 @@ class Blueprint:
                     )
             guard_optimizers(source.named_parameters(), "parallelize")
             return source
-        if self.files is None and not hasattr(source, "model_type"):
+        if self.files is None and not is_transformers_config(source):
             raise OptionError(
                 f"parallelize() got a {type(source).__name__}; pass the name, folder or config of "
                 "a Transformers model, or a torch.nn.Module, which may be on the meta device"

@@ -19,6 +19,7 @@ from hpc_dl.errors import OptionError, UnsupportedError
 from hpc_dl.sync.parameters import ParameterSpec, check_parameters
 from hpc_dl.torch.basics import device as own_device
 from hpc_dl.torch.ddp.comm_hook import CommHookState
+from hpc_dl.torch.parallel.architectures import is_transformers_config
 from hpc_dl.torch.parallel.blocks import BlockBounds, BlockOrder, choose_blocks
 from hpc_dl.torch.parallel.blueprint import Blueprint, allocate, move_buffers, replace_parameters
 from hpc_dl.torch.parallel.model import ParallelModel
@@ -204,12 +205,12 @@ def model_limits(model: nn.Module, most_replicated: float = 1.0) -> ModelLimits:
 
 def _limits(model: nn.Module, plan: TensorPlan, settings: Settings) -> ModelLimits:
     config: Any = getattr(model, "config", None)
-    limits = limits_of(config.to_dict()) if hasattr(config, "model_type") else ModelLimits()
+    limits = limits_of(config.to_dict()) if is_transformers_config(config) else ModelLimits()
     return ModelLimits(
         limits.layers if settings.split is None else None,
         {**(limits.widths if settings.tp_plan is None else {}), **plan.widths},
         plan.problem,
-        None if hasattr(config, "model_type") else _NOT_TRANSFORMERS,
+        None if is_transformers_config(config) else _NOT_TRANSFORMERS,
     )
 
 
@@ -303,7 +304,7 @@ def distribute(
 
 
 def _is_transformers(model: nn.Module) -> bool:
-    return hasattr(getattr(model, "config", None), "model_type")
+    return is_transformers_config(getattr(model, "config", None))
 
 
 def _autocast(model: nn.Module, device: torch.device, dtype: torch.dtype) -> None:

@@ -17,10 +17,11 @@ from torch.nn.modules.batchnorm import _BatchNorm
 
 from hpc_dl.errors import OptionError
 from hpc_dl.torch.ddp.comm_hook import CommHookState
+from hpc_dl.torch.parallel.architectures import is_transformers_config
 from hpc_dl.torch.parallel.blocks import BlockOrder
 from hpc_dl.torch.parallel.chunked_loss import chunked_loss
 from hpc_dl.torch.parallel.initialization import seeded
-from hpc_dl.torch.parallel.saving import save_pretrained
+from hpc_dl.torch.parallel.saving import Tokenizer, save_pretrained
 from hpc_dl.torch.pipelining.runtime import Pipeline
 from hpc_dl.world import Mesh
 
@@ -62,7 +63,7 @@ class ParallelModel:
         self.source = source
         """The folder of the pretrained weights, or None."""
         self.mesh, self.device_mesh, self.device = mesh or pipeline.mesh, device_mesh, device
-        self._pipeline, self._is_transformers = pipeline, hasattr(self.config, "model_type")
+        self._pipeline, self._is_transformers = pipeline, is_transformers_config(self.config)
         self._modules, self._order = list(self.module.modules()), order
         # FSDP puts unsharded parameters into the modules while they are in use.
         self._named = list(pipeline.named_parameters())
@@ -188,7 +189,7 @@ class ParallelModel:
         self,
         path: str | os.PathLike[str],
         *,
-        tokenizer: Any = None,
+        tokenizer: Tokenizer | None = None,
         merge: bool = False,
         dtype: torch.dtype | None = None,
         max_shard_size: int | str = "5GB",

@@ -1,7 +1,4 @@
-"""Patches for models on a mesh, and the private parts of torch that they need.
-
-Tested on torch 2.13 and 2.14.
-"""
+"""Patches for models on a mesh, and the private parts of torch that they need."""
 
 import sys
 from collections.abc import Callable

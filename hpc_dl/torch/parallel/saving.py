@@ -7,7 +7,7 @@ import logging
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
 import torch
 from torch import nn
@@ -36,10 +36,17 @@ log = logging.getLogger("hpc_dl")
 WRITERS = 8
 
 
+class Tokenizer(Protocol):
+    """A tokenizer or processor of Transformers, or another object that saves itself like them."""
+
+    def save_pretrained(self, save_directory: str, /) -> object:
+        """Write the object's files into a directory."""
+
+
 def save_pretrained(
     model: Any,
     folder: Path,
-    tokenizer: Any = None,
+    tokenizer: Tokenizer | None = None,
     merge: bool = False,
     dtype: torch.dtype | None = None,
     max_shard_size: int | str = "5GB",

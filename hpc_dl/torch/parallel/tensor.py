@@ -22,6 +22,7 @@ from torch.distributed.tensor import DTensor, Partial, Placement, Replicate, Sha
 
 from hpc_dl.core.compiled_names import uncompiled_keys
 from hpc_dl.core.dynamo import inlined
+from hpc_dl.torch.parallel.architectures import is_transformers_config
 from hpc_dl.torch.parallel.chunked_loss import DeferredLogits
 
 _COLUMNS, _ROWS, _EXPERTS, _VOCABULARY = "colwise", "rowwise", "experts", "vocabulary"
@@ -163,7 +164,7 @@ class TensorPlan:
 
 def _own_plan(model: Any) -> dict[str, str]:
     config: Any = getattr(model, "config", None)
-    if not hasattr(config, "model_type"):
+    if not is_transformers_config(config):
         return {}
     inner = getattr(config, "base_model_tp_plan", None) or {}
     plan = {f"{model.base_model_prefix}.{name}": style for name, style in inner.items()}

@@ -9,7 +9,7 @@
 """
 
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import torch
 
@@ -17,6 +17,7 @@ from hpc_dl.errors import UnsupportedError
 from hpc_dl.world import Mesh
 
 if TYPE_CHECKING:
+    from hpc_dl.torch.pipelining.layout import ModelInput
     from hpc_dl.torch.pipelining.runtime import Pipeline
 
 
@@ -26,7 +27,7 @@ def pipeline(
     microbatches: int = 1,
     schedule: str = "1f1b",
     *,
-    example_inputs: Any,
+    example_inputs: "ModelInput",
     mesh: Mesh | None = None,
 ) -> "Pipeline":
     """Split a model into pipeline stages on different ranks.

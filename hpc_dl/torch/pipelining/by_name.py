@@ -3,9 +3,9 @@
 The layers are the model's blocks and the other modules with weights around them: the embeddings,
 the final norm and the head. Each stage calls the model's own ``forward``, and so computes masks,
 positions and the loss as one process does. The layers of earlier stages are skipped. They return
-the received tensors where later code needs them, which `Probe` has found out, and NaNs otherwise,
-so that a value that it has missed cannot go unnoticed. The pass ends at the next stage's first
-layer. Nothing is traced for a new shape, and there are no fake tensors.
+the received tensors where later code needs them, which `WeightlessCopy` has found out, and NaNs
+otherwise, so that a value that it has missed cannot go unnoticed. The pass ends at the next stage's
+first layer. Nothing is traced for a new shape, and there are no fake tensors.
 """
 
 import logging
@@ -35,7 +35,7 @@ from hpc_dl.torch.pipelining.partition import (
 )
 from hpc_dl.torch.pipelining.patches import intercepted
 from hpc_dl.torch.pipelining.placeholders import Absent
-from hpc_dl.torch.pipelining.probe import Dataflow, Probe, is_cache
+from hpc_dl.torch.pipelining.probe import Dataflow, WeightlessCopy, is_cache
 from hpc_dl.torch.pipelining.router_loss import RouterLoss, statistics
 from hpc_dl.torch.pipelining.runtime import Pipeline
 from hpc_dl.torch.pipelining.schedules import check_stages, find_schedule
@@ -48,7 +48,7 @@ from hpc_dl.torch.pipelining.stages import (
 )
 from hpc_dl.torch.pipelining.ties import Weight, names_of
 from hpc_dl.torch.pipelining.tracing import TensorSource
-from hpc_dl.torch.pipelining.transfers import Message, TensorSpec
+from hpc_dl.torch.pipelining.transfers import StageMessage, TensorSpec
 from hpc_dl.world import Mesh
 
 log = logging.getLogger("hpc_dl")
@@ -170,7 +170,7 @@ class LayerPlan:
             UnsupportedError: the model cannot be split by names.
         """
         self.parameters = list(names_of(model).values())
-        self.probe: Probe | None = None
+        self.probe: WeightlessCopy | None = None
         self.calls: list[str] = []
         self.users: list[set[int]] = [set() for _ in self.parameters]
         """The calls that need each parameter."""
@@ -188,7 +188,7 @@ class LayerPlan:
                 "the model skips layers at random, and a pipeline needs the same sequence of "
                 "layers in every step; set layerdrop=0 in its config"
             )
-        self.probe = Probe(model, self.layers)
+        self.probe = WeightlessCopy(model, self.layers)
         self._flows = [self.probe.dataflow(example, training) for training in (True, False)]
         self.calls, self.outside = self._flows[0].calls, self._flows[0].outside
         numbers = {id(p): number for number, p in enumerate(model.parameters())}
@@ -359,7 +359,7 @@ class _WholeModel(Program):
     def __init__(self, split: ModelSplit):
         self.layout, self.router, self._split = split.layout, split.router, split
 
-    def run(self, stage: int, number: int, received: Message, x: Any, rank: RankState) -> Any:
+    def run(self, stage: int, number: int, received: StageMessage, x: Any, rank: RankState) -> Any:
         model, router = self._split.model, self._split.router
 
         def call(name: str, forward: Any, args: Any, kwargs: Any) -> Any:
@@ -386,7 +386,7 @@ class _NamedLayers(Program):
         """The results that each stage receives."""
         self._unavailable = flow.unavailable(layout.starts[-1])
 
-    def run(self, stage: int, number: int, received: Message, x: Any, rank: RankState) -> Any:
+    def run(self, stage: int, number: int, received: StageMessage, x: Any, rank: RankState) -> Any:
         rank.streams.select(number, self.layout.starts[stage])
         output = _StagePass(self, stage, received, x, rank).run(is_first=number == 0)
         if stage != self.layout.last or not stage:
@@ -407,7 +407,7 @@ class _StagePass:
     """One call of the model, in which a stage computes its layers for a micro-batch."""
 
     def __init__(
-        self, program: _NamedLayers, stage: int, received: Message, x: Any, rank: RankState
+        self, program: _NamedLayers, stage: int, received: StageMessage, x: Any, rank: RankState
     ):
         self._program, self._flow, self._x, self._rank = program, program.flow, x, rank
         self._calls = program.layout.calls_of(stage, len(self._flow.calls))
@@ -450,7 +450,7 @@ class _StagePass:
             # The model must return normally, or FSDP's hooks on it would not run.
             stack.enter_context(with_attribute(model, "forward", self._stopping(model.forward)))
             stack.enter_context(hooks_if(user_hooks([model], before=False), lambda: False))
-            return Message(Inputs(self._x).call(model, **self._flow.options), self._results)
+            return StageMessage(Inputs(self._x).call(model, **self._flow.options), self._results)
 
     def _runs_hook(self, between: Sequence[torch.nn.Module]) -> bool:
         if self._position < self._calls.start:

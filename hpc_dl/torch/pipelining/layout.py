@@ -11,6 +11,8 @@ from hpc_dl.torch.pipelining.outputs import with_entries
 from hpc_dl.torch.pipelining.schedules import ScheduleSpec
 from hpc_dl.world import Mesh
 
+#: A batch for a model: a tensor, several positional inputs, or a mapping of keyword inputs.
+ModelInput = torch.Tensor | Sequence[object] | Mapping[str, object]
 #: The keyword by which Transformers' losses take the number of labels in the full batch.
 _LABEL_COUNT = "num_items_in_batch"
 

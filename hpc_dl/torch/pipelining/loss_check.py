@@ -88,7 +88,7 @@ class LossCheck:
         function = getattr(loss_fn, "__wrapped__", getattr(loss_fn, "func", loss_fn))
         key = getattr(function, "__code__", type(function))  # A lambda may be new in every step.
         self._steps[key] += 1
-        is_due = str(self._steps[key]).rstrip("0") == "1" and self._count > 1
+        is_due = _is_power_of_ten(self._steps[key]) and self._count > 1
         self._kept, self._origins = {} if is_due else None, {}
 
     def recorder(
@@ -276,3 +276,10 @@ def _merge(values: Sequence[torch.Tensor], full: torch.Tensor) -> torch.Tensor:
         if size != wanted:
             return torch.cat(list(values), dim)
     return torch.stack(list(values)).mean(0) if first.is_floating_point() else first
+
+
+def _is_power_of_ten(number: int) -> bool:
+    power = 1
+    while power < number:
+        power *= 10
+    return power == number

@@ -237,7 +237,9 @@ def choose_cuts(
 
 def _too_many(stages: int, names: Sequence[str], cuts: PossibleCuts) -> str:
     possible = len(cuts.possible) + 1
-    shown = ", ".join(names[:8]) + ", ..." * (len(names) > 8)
+    shown = ", ".join(names[:8])
+    if len(names) > 8:
+        shown += ", ..."
     message = (
         f"{stages} stages were requested, and this model can be divided into {possible} at most. "
         f"Start fewer ranks in a pipeline, hvd.mesh(pipeline={possible}), or divide its layers "

@@ -1,4 +1,4 @@
-"""Patches for pipelines. Tested on torch 2.6 to 2.16, and on Transformers 4.48 and 5.27."""
+"""Patches of the internals of PyTorch and Transformers that pipelines need."""
 
 import gc
 import inspect

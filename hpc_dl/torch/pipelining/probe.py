@@ -110,7 +110,7 @@ def is_cache(x: Any) -> bool:
     return type(x).__name__.endswith("Cache")
 
 
-class Probe:
+class WeightlessCopy:
     """Runs a copy of a model that has no weights. It is made before the model is split."""
 
     def __init__(self, model: torch.nn.Module, layers: Sequence[str]):

@@ -30,7 +30,14 @@ from hpc_dl.errors import (
 from hpc_dl.torch.backend.default_group import make_default_group
 from hpc_dl.torch.collectives import allreduce
 from hpc_dl.torch.parameters import MICROBATCHES
-from hpc_dl.torch.pipelining.layout import batch_size, check_target, divide, map_tensors, tensors_in
+from hpc_dl.torch.pipelining.layout import (
+    ModelInput,
+    batch_size,
+    check_target,
+    divide,
+    map_tensors,
+    tensors_in,
+)
 from hpc_dl.torch.pipelining.loss_check import Loss
 from hpc_dl.torch.pipelining.microbatches import (
     Batch,
@@ -114,8 +121,8 @@ class Pipeline:
 
     def step(
         self,
-        x: Any,
-        target: Any = None,
+        x: ModelInput,
+        target: object = None,
         loss_fn: Loss | None = None,
         scaler: torch.amp.GradScaler | None = None,
     ) -> torch.Tensor:
@@ -150,7 +157,7 @@ class Pipeline:
         with self._pass(batch, loss_fn) as program:
             return self._loss_of(self._stages.train(program, batch, x, target, loss_fn, scaler))
 
-    def _of_any_size(self, x: Batch, method: str) -> Microbatches:
+    def _of_any_size(self, x: Any, method: str) -> Microbatches:
         """Split a batch that may differ in size from those of the other data-parallel ranks."""
         inputs, sizes = split(x, self.microbatches)
         if self.mesh.data_size > 1:
@@ -241,7 +248,7 @@ class Pipeline:
         return allgather_object(value, "pipeline", self.mesh.pipeline)
 
     @torch.no_grad()
-    def __call__(self, x: Any) -> Any:
+    def __call__(self, x: ModelInput) -> Any:
         """Run the forward pass without gradients.
 
         Returns:
@@ -270,7 +277,9 @@ class Pipeline:
         return max(n for n, rest in enumerate(largest, 1) if not rest)
 
     @torch.no_grad()
-    def evaluate(self, x: Any, target: Any = None, metric: Loss | None = None) -> torch.Tensor:
+    def evaluate(
+        self, x: ModelInput, target: object = None, metric: Loss | None = None
+    ) -> torch.Tensor:
         """Compute a loss or another scalar metric of a batch, without gradients.
 
         Returns:
@@ -395,7 +404,7 @@ class Pipeline:
             value = allreduce(value, name="model.loss", op=Op.AVERAGE, process_set=self.mesh.data)
         return value[0]
 
-    def prepare(self, microbatch: Any) -> Program:
+    def prepare(self, microbatch: ModelInput) -> Program:
         """Trace or probe the model for a new kind of micro-batch; ``step`` does this itself.
 
         Raises:

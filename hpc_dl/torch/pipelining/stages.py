@@ -23,7 +23,7 @@ from hpc_dl.torch.pipelining.shards import FullySharded
 from hpc_dl.torch.pipelining.side_effects import Hooks, wrapping_hooks
 from hpc_dl.torch.pipelining.ties import TiedWeights, Weight
 from hpc_dl.torch.pipelining.tracing import forked_rng, rng_states
-from hpc_dl.torch.pipelining.transfers import DynamicStage, Groups, Message, Transfers
+from hpc_dl.torch.pipelining.transfers import DynamicStage, Groups, StageMessage, Transfers
 
 
 class RandomStreams:
@@ -85,8 +85,8 @@ class Program:
     trace: ForwardTrace | None = None
     router: RouterLoss | None = None
 
-    def run(self, stage: int, number: int, received: Message, x: Any, rank: RankState) -> Any:
-        """Return the `Message` for the next stage, or in the last stage the model's output.
+    def run(self, stage: int, number: int, received: StageMessage, x: Any, rank: RankState) -> Any:
+        """Return the `StageMessage` for the next stage, or in the last stage the model's output.
 
         Args:
             number: the index of the micro-batch ``x``.
@@ -221,7 +221,7 @@ class Stages:
             router.is_counting = False
             torch.clear_autocast_cache()  # It holds copies of the weights without gradients.
 
-    def _run(self, stage: int, number: int, received: Message) -> Any:
+    def _run(self, stage: int, number: int, received: StageMessage) -> Any:
         if self._program.router is not None:
             self._program.router.weight = self._weights[number]
         output = self._program.run(stage, number, received, self._inputs[number], self.rank)
@@ -304,7 +304,7 @@ class Stages:
         loss = loss.float() + link
         return loss if self._scaler is None else self._scaler.scale(loss)
 
-    def _loss(self, number: int, received: Message) -> torch.Tensor:
+    def _loss(self, number: int, received: StageMessage) -> torch.Tensor:
         means, check, trace = self.rank.means, self.rank.check, self._program.trace
         with self._reweighting(self._layout.last, number):
             output = self._run(self._layout.last, number, received)

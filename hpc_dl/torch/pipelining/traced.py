@@ -19,7 +19,7 @@ from hpc_dl.torch.pipelining.stages import (
     user_hooks,
 )
 from hpc_dl.torch.pipelining.ties import Weight
-from hpc_dl.torch.pipelining.transfers import Message, TensorSpec
+from hpc_dl.torch.pipelining.transfers import StageMessage, TensorSpec
 
 #: The number of recent input shapes whose traces are kept.
 _KEPT_TRACES = 256
@@ -104,7 +104,7 @@ class _TracedStages(Program):
     def has_loss(self, stage: int) -> bool:
         return any(call in self._own[stage].calls for call in self._trace.losses)
 
-    def run(self, stage: int, number: int, received: Message, x: Any, rank: RankState) -> Any:
+    def run(self, stage: int, number: int, received: StageMessage, x: Any, rank: RankState) -> Any:
         is_last = stage == self.layout.last
         output, delivered = self._forward.run(
             self._trace,
@@ -117,7 +117,7 @@ class _TracedStages(Program):
         )
         if torch.is_grad_enabled():
             self._delivered[stage, number] = delivered
-        return output if is_last else Message(output)
+        return output if is_last else StageMessage(output)
 
     def recomputing(self, stage: int, number: int) -> AbstractContextManager[None]:
         return self._forward.delivering(self._delivered.get((stage, number)))
@@ -152,7 +152,7 @@ class _Chain(Program):
         )
         return cls(forward, trace, layout) if is_chain else None
 
-    def run(self, stage: int, number: int, received: Message, x: Any, rank: RankState) -> Any:
+    def run(self, stage: int, number: int, received: StageMessage, x: Any, rank: RankState) -> Any:
         model, is_last = self._forward.model, stage == self.layout.last
         members = list(model._modules.values())
 
@@ -177,4 +177,4 @@ class _Chain(Program):
         if is_last:
             return output
         note = tree_map(lambda y: None if y is None else TensorSpec.of(y), output)
-        return Message([y for y in tree_leaves(output) if y is not None], note)
+        return StageMessage([y for y in tree_leaves(output) if y is not None], note)

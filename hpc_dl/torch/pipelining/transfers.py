@@ -34,7 +34,7 @@ class Groups(NamedTuple):
     host: Any
 
 
-class Message(NamedTuple):
+class StageMessage(NamedTuple):
     """The data that a stage passes to the next for one micro-batch."""
 
     tensors: Sequence[torch.Tensor] = ()
@@ -135,7 +135,7 @@ class Transfers:
 
     # --- computing ------------------------------------------------------------------------
 
-    def put(self, stage: int, number: int, message: Message) -> torch.Tensor:
+    def put(self, stage: int, number: int, message: StageMessage) -> torch.Tensor:
         """Store a stage's outputs for a micro-batch, and return their autograd token.
 
         Raises:
@@ -163,21 +163,21 @@ class Transfers:
                 self._receives[stage, number] = start(self._gradient_receives(stage, number))
         return token
 
-    def take(self, stage: int, number: int, token: torch.Tensor | None) -> Message:
+    def take(self, stage: int, number: int, token: torch.Tensor | None) -> StageMessage:
         """Return a stage's inputs for a micro-batch, connected to the token of torch's stage."""
         if stage == 0:
-            return Message()
+            return StageMessage()
         key = stage - 1, number
         self.wait(*key)
         tensors, (specs, note) = self._values.pop(key), self._header(*key)
         if token is None:
-            return Message(tensors, note)
+            return StageMessage(tensors, note)
         gradients = self._gradients.setdefault(key, {})
         if self._is_local(stage - 1):
             del self._gradients[key]
         if wanted := [i for i, spec in enumerate(specs) if spec.requires_grad]:
             tensors = _Received.apply(token, tensors, gradients, wanted)  # type: ignore[no-untyped-call]
-        return Message(tensors, note)
+        return StageMessage(tensors, note)
 
     def wait(self, stage: int, number: int) -> None:
         """Wait for the activations or gradients whose receives this object has started."""

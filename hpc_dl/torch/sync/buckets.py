@@ -69,7 +69,7 @@ class BucketOptions(NamedTuple):
     sparse_as_dense: bool
     clock: Clock | None = None
     """Returns the optimizer's step number, if the compression must follow it."""
-    rates: Callable[[], str] = str
+    rates: Callable[[], str] | None = None
     """Returns the learning rates, if they must be the same on all ranks."""
 
     @classmethod
@@ -89,8 +89,12 @@ class BucketOptions(NamedTuple):
             group_names(options.groups, [name for name, _ in members], [p for _, p in members]),
             options.sparse_as_dense,
             None if one_bit is None else lambda: one_bit.steps,
-            partial(_learning_rates, weakref.ref(optimizer)) if options.guard else str,
+            partial(_learning_rates, weakref.ref(optimizer)) if options.guard else None,
         )
+
+    def rates_to_compare(self) -> str:
+        """Return the learning rates as text, or an empty string if ranks do not compare them."""
+        return "" if self.rates is None else self.rates()
 
 
 def _learning_rates(reference: "weakref.ref[torch.optim.Optimizer]") -> str:
@@ -464,7 +468,7 @@ class BucketReduction(GradientReduction):
         """
         if not self._moved:
             # Ranks may send buckets before or after the script has changed the learning rates.
-            self._compression.rates = self._options.rates()
+            self._compression.rates = self._options.rates_to_compare()
         filled: list[GradientSlot] = []
         slots, moved = self._slots, self._moved
         # Grouped by dtype, because older versions of torch mix up dtypes on GPUs (pytorch #173383).

@@ -13,8 +13,35 @@ gradients first only warns, because scaling them is correct.
 With ``shard="gradients"`` and several passes per step, every call of ``backward()`` is reduced.
 
 Several optimizers may have the same parameters. The one that was wrapped or cleared last claims
-them, and suspends the others. Only optimizers that average alike, and have further parameters, stay
-active: they reduce one after the other, after backward.
+them, and suspends the others. Only optimizers that average in the same way, and have further
+parameters, stay active: they reduce one after the other, after backward.
+
+A ``GradientSynchronizer`` is in one of these states. ``_end_of_backward`` leads from "in backward"
+to one of the five below it, and ``begin_step`` returns to "idle".
+
+| State        | Marked by             | Meaning                                                  |
+|--------------|-----------------------|----------------------------------------------------------|
+| suspended    | ``_claimant()``       | Another optimizer owns the gradients; hooks do nothing.  |
+| idle         | none of the others    | No gradient has arrived in this step.                    |
+| in backward  | ``_callback_queued``  | Hooks count passes and hand complete gradients over.     |
+| accumulating | ``_accumulated``      | No gradient has had all its passes yet.                  |
+| deferred     | ``_unreduced``        | More may follow: ``_reduces_late`` is set, or this was a |
+|              |                       | nested backward pass, and some gradients are missing.    |
+| reduced      | ``_reduced``          | The gradients are final, and the script may clip them.   |
+| late         | ``_late``, as well as | A further ``backward()`` has added gradients, which are  |
+|              | the two marks above   | set aside. If the script has replaced the reduced        |
+|              |                       | gradients, that call begins a new step instead.          |
+| pass reduced | ``_pass_reduced``     | ZeRO-2 has reduced one of several passes. Between the    |
+|              |                       | micro-batches of a pipeline's step, the mark stays off.  |
+
+``synchronize`` ends a step from any state. It calls ``_reduce`` unless ``_reduced`` or
+``_pass_reduced`` is set. Then, if ``_incomplete`` or ``_late`` is set and ``_reduces_late`` is not,
+``_reduce_late`` asks all ranks for late gradients and reduces them.
+
+``begin_step`` resets neither of these two flags:
+
+* ``_incomplete`` is the result of the last ``_reduce``: some rank may still add gradients.
+* ``_reduces_late`` is set for good, on all ranks, once any rank has had late gradients.
 """
 
 import copy
@@ -23,7 +50,7 @@ import time
 import warnings
 import weakref
 from collections.abc import Callable, Collection, Iterator
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
 import torch
 
@@ -64,6 +91,13 @@ _INPUT_GRADIENTS = (
 )
 
 
+class _LastStream(NamedTuple):
+    """A device's ``stream_probe``, and what it returned for the last gradient."""
+
+    probe: Callable[[], int]
+    stream: int
+
+
 class ReadyGradients(list[torch.Tensor]):
     """Queues the parameters whose gradients are ready, until the synchronizer takes them.
 
@@ -82,16 +116,16 @@ class ReadyGradients(list[torch.Tensor]):
         self.batch: float = 1
         self._streams: dict[torch.device, Any] = {}
         """For each accelerator, a stream that is ordered after all its gradients of this step."""
-        self._probes: dict[int, tuple[Callable[[], int], int]] = {}
-        """By device index, its ``stream_probe`` and the result of that in its last gradient."""
+        self._probes: dict[int, _LastStream] = {}
+        """The stream of each device's last gradient, by device index."""
         self._on_batch = weakref.WeakMethod(on_batch)
         weakref.finalize(on_batch.__self__, self.reset)  # type: ignore[attr-defined]
 
     def add(self, p: torch.Tensor) -> None:
         """Queue a parameter; this is its post-accumulate hook."""
         # `p.device` would create an object, which costs as much as the rest of this hook.
-        probe, stream = self._probes.get(p.get_device(), (int, None))
-        if probe() != stream:
+        last = self._probes.get(p.get_device())
+        if last is None or last.probe() != last.stream:
             self._follow_stream(p.device)
         self.append(p)
         if len(self) >= self.batch:
@@ -118,7 +152,7 @@ class ReadyGradients(list[torch.Tensor]):
         streams, a bucket is filled and sent from one that has not computed all of its gradients.
         """
         probe = stream_probe(device)
-        self._probes[-1 if device.index is None else device.index] = probe, probe()
+        self._probes[-1 if device.index is None else device.index] = _LastStream(probe, probe())
         if not has_streams(device):
             return
         stream = gpu_module(device).current_stream(device)
@@ -438,8 +472,8 @@ class GradientSynchronizer:
                 "optimizer that was wrapped or cleared last, so call zero_grad() of this optimizer "
                 "before backward(), and give each optimizer its own backward pass"
             )
-        is_alike = self.combines and self._averages_like(claimant)
-        if is_alike and isinstance(claimant, GradientSynchronizer) and claimant._claimant() is None:
+        is_same = self.combines and self._averages_like(claimant)
+        if is_same and isinstance(claimant, GradientSynchronizer) and claimant._claimant() is None:
             claimant.synchronize()  # It may have taken late gradients out of `p.grad`.
         self._claim()
 

@@ -8,7 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from transformers import TrainerCallback
+from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
 import hpc_dl.torch as hvd
 from hpc_dl.checkpoint.buffers import buffer_slots
@@ -79,7 +79,9 @@ class CheckpointCallback(TrainerCallback):
         self._save_seconds = 0.0
         self._resumption: Resumption | None = None
 
-    def on_init_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+    def on_init_end(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
+    ) -> None:
         """Make ``trainer.train`` resume whatever was compiled, and by itself after a rollback."""
         trainer = constructed_trainer()
         if trainer is None:
@@ -129,7 +131,9 @@ class CheckpointCallback(TrainerCallback):
         if self._can_rewind:
             self._unsaved = UnsavedState([self._trainer.model, self._trainer.optimizer])
 
-    def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+    def on_train_begin(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
+    ) -> None:
         """Complete the Trainer's resume, and start watching for stop signals.
 
         Raises:
@@ -163,7 +167,7 @@ class CheckpointCallback(TrainerCallback):
         if (task := current_task()) is not None:  # Fail now, rather than at the first save.
             path = Path(real_path(folder))
             RanksOverCollectives(current().comm).run_on_all_ranks(
-                f"opening {folder}", str, lambda _: task.check(path, "save in", claim=True)
+                f"opening {folder}", lambda: None, lambda _: task.check(path, "save in", claim=True)
             )
         check_owner(folder)
         self._monitor = DivergenceMonitor(
@@ -191,7 +195,9 @@ class CheckpointCallback(TrainerCallback):
         assert self._resumption is not None
         return self._resumption
 
-    def on_epoch_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+    def on_epoch_begin(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
+    ) -> None:
         """Record or restore the state that determines the epoch's samples."""
         if self._policy.rolls_back and self._last_good is None:
             self._trainer._save_checkpoint(self._trainer.model_wrapped, self._trainer._trial)
@@ -199,18 +205,24 @@ class CheckpointCallback(TrainerCallback):
             self._complete_checkpoint(state.global_step)
         self._run.begin_epoch()
 
-    def on_step_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+    def on_step_begin(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
+    ) -> None:
         """Observe whether the data loader draws random numbers, and skip a blamed step."""
         self._run.after_fetch()
         assert self._steps is not None
         if self._policy.rolls_back and self._rollbacks.skips(state.global_step + 1):
             self._steps.skip()
 
-    def on_substep_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+    def on_substep_end(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
+    ) -> None:
         """Count a batch whose gradients are accumulated."""
         self._run.end_batch()
 
-    def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+    def on_step_end(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
+    ) -> None:
         """Check about once a second whether any rank has to stop, and request a save if so."""
         self._run.end_batch()
         assert self._steps is not None
@@ -230,7 +242,9 @@ class CheckpointCallback(TrainerCallback):
             self._prepare_save(args, state, control, may_stop=False)
         self._run.before_fetch()
 
-    def on_epoch_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+    def on_epoch_end(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
+    ) -> None:
         """Request the save that has waited for the end of the epoch."""
         if self._run.is_last_batch or not control.should_training_stop:
             self._run.end_epoch()  # Otherwise a run with more steps continues within this epoch.
@@ -288,7 +302,9 @@ class CheckpointCallback(TrainerCallback):
             raise CheckpointError(f"{folder} has been removed; raise save_total_limit")
         return step
 
-    def _prepare_save(self, args: Any, state: Any, control: Any, may_stop: bool) -> None:
+    def _prepare_save(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, may_stop: bool
+    ) -> None:
         """Request a save if the job has to stop, and cancel any save of non-finite parameters."""
         self._is_stopping = may_stop and self._reason is not None
         if control.should_save:
@@ -314,13 +330,17 @@ class CheckpointCallback(TrainerCallback):
             args.save_strategy = type(args.save_strategy)("steps")
         self._save_begins = time.monotonic()
 
-    def on_evaluate(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+    def on_evaluate(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
+    ) -> None:
         """Exclude this evaluation from the measured duration of the next save."""
         self._save_begins = time.monotonic()
         if self._resumption is not None:
             self._resumption.before_fetch()
 
-    def on_save(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+    def on_save(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
+    ) -> None:
         """Add the position in the data to the checkpoint, and exit if the job has to stop.
 
         Raises:
@@ -358,7 +378,9 @@ class CheckpointCallback(TrainerCallback):
             self._rollbacks.save_levels()
         return checkpoint
 
-    def on_train_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+    def on_train_end(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
+    ) -> None:
         """Restore the previous signal handlers, and report a divergence in the last steps."""
         self._watcher.__exit__(None, None, None)
         self._run.release()

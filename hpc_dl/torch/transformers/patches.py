@@ -1,4 +1,4 @@
-"""Patches of the Trainer's internals. Tested on Transformers 4.48 and 5.27.
+"""Patches of the Trainer's internals.
 
 Each one affects only the Trainer that has a `CheckpointCallback`.
 """

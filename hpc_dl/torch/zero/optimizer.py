@@ -11,7 +11,7 @@ import weakref
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from operator import attrgetter
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol, overload
 
 import numpy as np
 import torch
@@ -24,7 +24,7 @@ from hpc_dl.core.dynamo import calls_user_code
 from hpc_dl.errors import OptionError, UnsupportedError
 from hpc_dl.sync.zero.partition import ALIGNMENT
 from hpc_dl.sync.zero.scope import Scope
-from hpc_dl.torch.parameters import change_rates, rates_of
+from hpc_dl.torch.parameters import LossT, change_rates, rates_of
 from hpc_dl.torch.patches import keep_compiling
 from hpc_dl.torch.zero.parameters import (
     ParameterShard,
@@ -69,14 +69,21 @@ class ShardedOptimizer(torch.optim.Optimizer):
     """The state dict that ``consolidate_state_dict`` has gathered."""
     _forward: ForwardWaits | None = None
 
+    @overload
+    def step(self, closure: None = None) -> None: ...
+
+    @overload
+    def step(self, closure: Callable[[], LossT]) -> LossT: ...
+
     @calls_user_code
-    def step(self, closure: Callable[[], Any] | None = None) -> Any:
+    def step(self, closure: Callable[[], LossT] | None = None) -> LossT | None:
         """Update this rank's shards, and all-gather the updated weights."""
         eager = super().step
         own_step = keep_compiling(eager)
         # Chunks are new tensors in every step, for which Dynamo would compile the update again.
         may_chunk = own_step is eager and closure is None
-        return self._sharded_step(own_step, closure, may_chunk)
+        loss: LossT | None = self._sharded_step(own_step, closure, may_chunk)
+        return loss
 
     def _sharded_step(
         self, own_step: Callable[..., Any], closure: Callable[[], Any] | None, may_chunk: bool

@@ -214,7 +214,7 @@ class ShardedReduction(GradientReduction):
         self._plan_if_changed()
         self._visible.forget_norms()
         self._sharded.changes.forget()
-        self._rates = self._options.rates()
+        self._rates = self._options.rates_to_compare()
 
     @property
     def next_batch(self) -> int:
