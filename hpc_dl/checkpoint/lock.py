@@ -30,6 +30,7 @@ from hpc_dl.checkpoint.format.files import (
     touch,
     write_durably,
 )
+from hpc_dl.core.launcher_env import real_path
 from hpc_dl.core.processes import start_time
 from hpc_dl.core.retries import without_waiting
 from hpc_dl.errors import CheckpointError
@@ -74,7 +75,7 @@ class Lock:
         lease: float = LEASE,
         lost: str = "",
     ):
-        self.owner = Owner.this(job, restart)
+        self.owner = Owner.this(job, restart)._replace(directory=real_path(root))
         self._root, self._heartbeat = root, heartbeat
         self._path = _acquire(root, self.owner, lease, lost) / _FILE
         self._released = threading.Event()
@@ -140,6 +141,7 @@ class Owner(NamedTuple):
         restart: The job's restart count.
         since: When it took the lock, in UTC.
         token: A random string that identifies this owner.
+        directory: The directory that it has locked. Earlier releases did not record it.
     """
 
     host: str
@@ -151,6 +153,7 @@ class Owner(NamedTuple):
     restart: int
     since: str
     token: str
+    directory: str = ""
 
     @classmethod
     def this(cls, job: str = "", restart: int = 0) -> "Owner":
@@ -237,6 +240,8 @@ def _latest_abandoned(root: Path, new: Owner, lease: float, lost: str) -> int:
     """Return the number of the latest lock if its owner is gone, else raise."""
     latest = _latest(root)
     while (owner := latest.owner) is not None and owner.token not in {lost, *_unrecorded}:
+        if _is_copied(root, owner):
+            break
         alive = owner.is_alive(new)
         if alive is None:
             before, latest = latest, _wait_for_heartbeat(root, latest, lease)
@@ -249,6 +254,15 @@ def _latest_abandoned(root: Path, new: Owner, lease: float, lost: str) -> int:
             )
         break
     return latest.number
+
+
+def _is_copied(root: Path, owner: Owner) -> bool:
+    """Return whether a lock was copied here from another directory, which its owner still holds."""
+    with suppress(OSError, CheckpointError):
+        # Two mounts of one file system differ in their device numbers, but not in their inodes.
+        if owner.directory and os.stat(owner.directory).st_ino != root.stat().st_ino:
+            return _latest(Path(owner.directory)).is_of(owner)
+    return False
 
 
 def _wait_for_heartbeat(root: Path, latest: LockState, lease: float) -> LockState:

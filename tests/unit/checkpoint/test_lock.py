@@ -151,3 +151,19 @@ def test_a_forked_process_does_not_release(tmp_path: Path) -> None:
             os._exit(0)
         os.waitpid(child, 0)
         lock.check()
+
+
+def test_a_copy_of_a_directory_in_use_is_free(tmp_path: Path) -> None:
+    original, copy, link = tmp_path / "original", tmp_path / "copy", tmp_path / "link"
+    with Lock(original) as held:
+        shutil.copytree(original, copy)
+        with Lock(copy):
+            held.check()
+        # Under other names, it is still the same directory.
+        link.symlink_to(original)
+        with pytest.raises(CheckpointError, match=str(os.getpid())):
+            Lock(link)
+        original.rename(tmp_path / "moved")
+        original.mkdir()
+        with pytest.raises(CheckpointError, match=str(os.getpid())):
+            Lock(tmp_path / "moved")
