@@ -9,7 +9,7 @@ aggressively as that of SGD.
 import logging
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, overload
+from typing import Any, TypeVar, overload
 
 import torch
 from torch.optim.optimizer import ParamsT
@@ -18,7 +18,6 @@ from hpc_dl.compress import Policy
 from hpc_dl.compress.policy import SchemeSpec, shared_momentum
 from hpc_dl.errors import OptionError, UnsupportedError
 from hpc_dl.torch.memory import to_dense
-from hpc_dl.torch.parameters import LossT
 
 log = logging.getLogger("hpc_dl")
 
@@ -26,6 +25,7 @@ State = dict[str, Any]
 Group = dict[str, Any]
 #: A float on the CPU. On an accelerator it is a 0-dim float64 tensor, so the host need not wait.
 Scalar = Any
+LossT = TypeVar("LossT")
 
 
 class SharedMomentum(torch.optim.Optimizer, ABC):
