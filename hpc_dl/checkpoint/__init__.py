@@ -3,11 +3,12 @@
 Training scripts use ``Checkpointer``. ``Store`` reads and manages a checkpoint directory.
 """
 
-# A save goes through checkpointer, writer (with snapshot), save and planner, down to format/. A
-# restore goes through restore and, in large jobs, collective_read. tracked and parts/ get and set
-# the state of objects; save_scheduler and stop decide when to save; store and lock manage the
-# directory; node_local/ keeps copies on the nodes; membership and state_transfer serve elastic
-# jobs; divergence watches for NaN (with local_gradients and spikes), and rollback records the
+# A save goes through checkpointer, save_session, writer (with snapshot), save and planner, down to
+# format/. A restore goes through state_loader, restore and, in large jobs, collective_read. tracked
+# and parts/ get and set the state of objects; save_scheduler, status_exchange and stop decide when
+# to save, and shutdown ends the run; directory, store and lock manage the directory; node_local/
+# keeps copies on the nodes; membership and state_transfer serve elastic jobs; divergence watches
+# for NaN (with local_gradients and spikes), on_divergence reacts to it, and rollback records the
 # batches to skip; coordination connects the ranks.
 
 from hpc_dl.checkpoint.checkpointer import Checkpointer

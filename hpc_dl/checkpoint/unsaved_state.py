@@ -8,7 +8,7 @@ save also takes a shallow copy of these objects in memory.
 import copy
 import sys
 from collections import OrderedDict, deque
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 from hpc_dl.core import keras_api
@@ -16,6 +16,8 @@ from hpc_dl.core.arrays import NAME_IN_MODEL
 
 _CONTAINERS = (list, deque, dict, OrderedDict, set)
 _SCALARS = (bool, int, float, str)
+#: The number of recent checkpoints whose `UnsavedState` is kept.
+_KEPT_STATES = 3
 #: Packages whose modules and hooks have state elsewhere, with which they must stay consistent.
 _LIBRARIES = (
     *("hpc_dl.", "torch.distributed.", "torch.nn.parallel.", "torch._dynamo.", "torch.jit."),
@@ -147,6 +149,46 @@ class UnsavedState:
                 remove_param_groups(optimizer, len(groups))
                 for group, parameters in zip(optimizer.param_groups, groups, strict=False):
                     group["params"][:] = parameters
+
+
+class UnsavedHistory:
+    """The `UnsavedState` of the latest checkpoints, by step.
+
+    Args:
+        take: Returns a new copy, given the previous one of the same run.
+    """
+
+    def __init__(self, take: Callable[[UnsavedState | None], UnsavedState]):
+        self._take = take
+        self._by_step: dict[int, UnsavedState] = {}
+
+    def __contains__(self, step: int) -> bool:
+        return step in self._by_step
+
+    def add(self, step: int, is_start: bool, keep_all: bool) -> None:
+        """Take a copy, and forget those of later steps.
+
+        Args:
+            step: The number of completed steps.
+            is_start: Whether training is about to start, as opposed to being under way.
+            keep_all: Keep the copies of all earlier steps, instead of only the latest ones.
+        """
+        last = max((saved for saved in self._by_step if saved <= step), default=None)
+        previous = None if is_start or last is None else self._by_step[last]
+        earlier = sorted(saved for saved in self._by_step if saved < step)
+        if not keep_all:
+            earlier = earlier[1 - _KEPT_STATES :]
+        self._by_step = {saved: self._by_step[saved] for saved in earlier}
+        self._by_step[step] = self._take(previous)
+
+    def at_or_after(self, step: int) -> UnsavedState | None:
+        """Return the copy of a step, or else the oldest one after it."""
+        later = [saved for saved in self._by_step if saved >= step]
+        return self._by_step[min(later)] if later else None
+
+    def clear(self) -> None:
+        """Forget all copies."""
+        self._by_step.clear()
 
 
 def reset_sharded_models(things: Iterable[Any]) -> bool:

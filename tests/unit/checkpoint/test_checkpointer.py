@@ -13,7 +13,7 @@ import pytest
 
 from hpc_dl import world
 from hpc_dl.checkpoint import Checkpointer, CheckpointError, Interrupted, save
-from hpc_dl.checkpoint import checkpointer as run_folder
+from hpc_dl.checkpoint import directory as run_folder
 from hpc_dl.checkpoint.stop import SIGNALS
 from hpc_dl.comm import Communicator, run_threads
 from hpc_dl.data import ShardedSampler
@@ -259,7 +259,7 @@ def test_a_folder_that_cannot_be_opened_again_is_tried_again(
     with Checkpointer(tmp_path).track(counter=Counter(0, 1)) as checkpoint:
         with monkeypatch.context() as patch:
             # As if one of two ranks had been lost since the last step.
-            patch.setattr(checkpoint, "_ranks", FormerRanks())
+            patch.setattr(checkpoint._session, "ranks", FormerRanks())
             patch.setattr(run_folder, "open_level", fail)
             for step in (1, 2):
                 with pytest.raises(CheckpointError, match="full"):

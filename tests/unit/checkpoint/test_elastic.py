@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 from waiting import wait_until
 
-from hpc_dl.checkpoint import Checkpointer, Interrupted, Store, checkpointer, writer
+from hpc_dl.checkpoint import Checkpointer, Interrupted, Store, state_loader, writer
 from hpc_dl.checkpoint import save as saving
 from hpc_dl.checkpoint.format import manifest
 from hpc_dl.checkpoint.membership import ElasticRanks
@@ -234,7 +234,7 @@ def test_samplers_and_nodes_follow_the_ranks(tmp_path: Path) -> None:
         node = tmp_path / str(training.number)
         with Checkpointer(tmp_path / "all", node_local=node, redundancy="partner") as checkpoint:
             steps[training.number] = training.train(checkpoint, 6, each)
-            level = checkpoint._writer.destination.level
+            level = checkpoint._session.writer.destination.level
             assert level is not None
             assert level.sets == [[0, 1]]
 
@@ -298,7 +298,7 @@ def test_a_job_with_too_few_ranks_saves_and_ends(
             checkpoint.save(step)
             checkpoint.wait()
             if training.number == 1:  # as if it learned later than the other that it is saved
-                checkpoint._writer.last_complete = None
+                checkpoint._session.writer.last_complete = None
             before(step, elastic)
 
         checkpoint = Checkpointer(tmp_path)
@@ -388,24 +388,24 @@ def test_a_rank_is_lost_in_a_save_while_another_joins(
         """That it is sent is not enough: the news of the loss may overtake it."""
         return bool(receivers) and all(receive.done() for receive in receivers[0]._receives)
 
-    monkeypatch.setattr(checkpointer, "StateReceiver", make_receiver)
+    monkeypatch.setattr(state_loader, "StateReceiver", make_receiver)
 
     def main(training: Training) -> None:
         def each(step: int) -> None:
             if (training.number, step) == (0, 1):
                 training.start_another()
             if step == 3:
-                assert wait_until(lambda: not checkpoint._writer.busy, 30)
+                assert wait_until(lambda: not checkpoint._session.writer.busy, 30)
 
         def lose_one() -> None:
             if training.number == lost:
-                assert wait_until(lambda: checkpoint._writer.last_complete == 2, 30)
+                assert wait_until(lambda: checkpoint._session.writer.last_complete == 2, 30)
                 assert wait_until(state_has_arrived, 30)
                 die_with_the_writer(training, disk)
             reopen()
 
         with Checkpointer(tmp_path, every_steps=2) as checkpoint:
-            reopen, checkpoint._reopen = checkpoint._reopen, lose_one
+            reopen, checkpoint._session.reopen = checkpoint._session.reopen, lose_one
             steps[training.number] = training.train(checkpoint, 2, each)
 
     steps: dict[int, int] = {}

@@ -65,7 +65,7 @@ def test_training_goes_on_while_the_disk_is_full(
             assert checkpoint is not None
             for batch in plan.counted_batches():
                 # The disk changes between two saves, and so it is known which of them fail.
-                assert wait_until(lambda: not checkpoint._writer.busy, 30)
+                assert wait_until(lambda: not checkpoint._session.writer.busy, 30)
                 comm.barrier()
                 disk.is_full = running.steps in FULL
                 if running.steps == 5 and change == f"{training.number} is lost":

@@ -11,7 +11,7 @@ import pytest
 from elastic_ranks import Job, kill
 
 from hpc_dl.checkpoint import Checkpointer, Interrupted, Store
-from hpc_dl.checkpoint import checkpointer as run_folder
+from hpc_dl.checkpoint import directory as run_folder
 from hpc_dl.checkpoint.coordination import Ranks, RanksOverMessages
 from hpc_dl.comm.elastic.communicator import ElasticCommunicator
 from hpc_dl.comm.tcp.member import Member
@@ -65,7 +65,7 @@ def saved(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 def kill_at_message(checkpoint: Checkpointer, member: Member, last: int) -> None:
     """Kill a rank when it is about to send its message of this number, from 1."""
-    ranks, numbers = checkpoint._ranks, itertools.count(1)
+    ranks, numbers = checkpoint._session.ranks, itertools.count(1)
     assert isinstance(ranks, RanksOverMessages)
     send = ranks._send
     ranks._send = lambda *what: kill(member) if next(numbers) == last else send(*what)  # type: ignore[method-assign, assignment]

@@ -20,7 +20,7 @@ from hypothesis import strategies as st
 from thread_cluster import Cluster, check, straight
 
 from hpc_dl.checkpoint import Checkpointer, CheckpointError, save
-from hpc_dl.checkpoint import checkpointer as run_folder
+from hpc_dl.checkpoint import directory as run_folder
 from hpc_dl.checkpoint.coordination import RanksOverCollectives, RanksOverMessages
 from hpc_dl.checkpoint.format import shards
 from hpc_dl.checkpoint.format.files import disk_error, write_durably

@@ -5,6 +5,7 @@ import signal
 import time
 
 from hpc_dl.checkpoint import Checkpointer, save_scheduler
+from hpc_dl.checkpoint.save_session import SaveSession
 from hpc_dl.core.launcher_env import SAVE_SIGNAL
 
 
@@ -16,7 +17,7 @@ def test_the_requests_of_many_nodes_leave_time_to_train(tmp_path, monkeypatch):
         skipped.append(100)
 
     monkeypatch.setattr(save_scheduler, "steps_to_next_exchange", lambda *_: 1)
-    monkeypatch.setattr(Checkpointer, "_save_now", save)
+    monkeypatch.setattr(SaveSession, "save_now", save)
     monkeypatch.setattr(time, "monotonic", lambda: monotonic() + sum(skipped))
     with Checkpointer(tmp_path, every_steps=1000).track(rng=random.Random(0)) as checkpoint:
         for step in range(1, 10):

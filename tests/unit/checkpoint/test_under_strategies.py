@@ -12,7 +12,14 @@ import pytest
 import torch
 
 import hpc_dl.torch as hvd
-from hpc_dl.checkpoint import Checkpointer, Interrupted, Store, checkpointer, save_scheduler
+from hpc_dl.checkpoint import (
+    Checkpointer,
+    Interrupted,
+    Store,
+    save_scheduler,
+    save_session,
+    status_exchange,
+)
 from hpc_dl.checkpoint.save_scheduler import SaveScheduler
 from hpc_dl.checkpoint.stop import Reason
 from hpc_dl.errors import UnsupportedError
@@ -54,8 +61,8 @@ class Training:
 @pytest.fixture(autouse=True)
 def _clock(monkeypatch: pytest.MonkeyPatch) -> None:
     scheduler = partial(SaveScheduler, now=lambda: Training.local.now)
-    monkeypatch.setattr(checkpointer, "SaveScheduler", scheduler)
-    for module in (checkpointer, save_scheduler):  # Exchanges take no time.
+    monkeypatch.setattr(save_session, "SaveScheduler", scheduler)
+    for module in (status_exchange, save_scheduler):  # Exchanges take no time.
         monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: 0.0, time=time.time))
 
 
@@ -80,7 +87,7 @@ def test_a_stop_is_soon_and_resumes_exactly(tmp_path: Path, strategy: str) -> No
 
         def after(step: int) -> None:
             if (hvd.rank(), step) == (1, 27):
-                training.checkpoint._watcher._reason = Reason.SIGUSR1
+                training.checkpoint._session.watcher._reason = Reason.SIGUSR1
 
         with pytest.raises(Interrupted):
             training.run(100, after)

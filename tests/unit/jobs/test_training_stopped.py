@@ -36,7 +36,7 @@ class SignalledRun(Run):
         super().step(*args)
         self.taken += 1
         if self.taken == self.told_in:
-            self.checkpoint._watcher._reason = Reason.SIGTERM
+            self.checkpoint._session.watcher._reason = Reason.SIGTERM
 
 
 def train(

@@ -1,0 +1,88 @@
+"""A run's checkpoint directory: its lock, its owner, and the facts that its manifests record."""
+
+import os
+import socket
+import time
+from pathlib import Path
+from typing import Any
+
+from hpc_dl.checkpoint.coordination import ranks_of
+from hpc_dl.checkpoint.format.manifest import facts
+from hpc_dl.checkpoint.lock import Lock
+from hpc_dl.checkpoint.model_metadata import MODELS_KEY, PARAMETERS_KEY
+from hpc_dl.checkpoint.node_local.nodes import open_level
+from hpc_dl.checkpoint.ownership import check_owner, owner_facts
+from hpc_dl.checkpoint.planner import Planner
+from hpc_dl.checkpoint.save import Destination
+from hpc_dl.checkpoint.store import Store
+from hpc_dl.comm import Communicator
+from hpc_dl.core.launcher_env import find_deadline, scheduled_job
+from hpc_dl.errors import CheckpointError
+
+
+class CheckpointDirectory:
+    """A run's checkpoint directory, which rank 0 locks; it is reopened when the ranks change."""
+
+    def __init__(
+        self,
+        root: str | os.PathLike[str],
+        node_local: str | os.PathLike[str] | None,
+        redundancy: str | None,
+    ):
+        self.root, self._redundancy = Path(root), redundancy
+        self.lock: Lock | None = None
+        """The directory's lock, on rank 0."""
+        self.hosts: list[str] = []
+        self.deadline: float | None = None
+        """The job's time limit, as a Unix time."""
+        self._node_local, self._owner = node_local, ""
+        # This runs git, so do it once: all ranks would wait for it at every reopening.
+        self._facts = facts()
+        self._refusal = ""
+        """The error for a save, if the checkpoints are those of another run."""
+        self.models: dict[str, Any] = {}
+        """The configurations of the tracked models, which `track` may add after the opening."""
+        self._facts[MODELS_KEY] = self.models
+        self.parameters: dict[str, dict[str, bool]] = {}
+        """The parameters of the tracked torch modules, with which an export names an average."""
+        self._facts[PARAMETERS_KEY] = self.parameters
+
+    def open(self, comm: Communicator, redundant: bool = True) -> Destination:
+        """Open the directory. Collective: every rank of ``comm`` must call it.
+
+        Args:
+            redundant: If False, ignore the ``redundancy`` option.
+
+        Raises:
+            OptionError: The redundancy scheme is unknown or needs more nodes.
+            MissingComponentError: The scheme needs a library that is not installed.
+            CheckpointError: The directory is not writable or is in use. Raised on every rank.
+        """
+        ranks = ranks_of(comm)
+
+        def lock() -> tuple[str, str, float | None]:
+            if ranks.rank == 0 and self.lock is None:
+                # If another rank of this job holds the lock, that rank has failed.
+                self.lock = Lock(self.root, *scheduled_job(), lost=self._owner)
+            if ranks.rank == 0 and self.deadline is None:
+                self.deadline = find_deadline(time.time())
+            token = "" if self.lock is None else self.lock.owner.token
+            return socket.gethostname(), token, self.deadline
+
+        def merge(found: list[Any]) -> Any:
+            # After a membership change, the job may have saved here, and need not look again.
+            refusal = self._refusal if self.hosts else check_owner(self.root)
+            return sorted({host for host, _, _ in found}), *found[0][1:], refusal, owner_facts()
+
+        opened = ranks.run_on_all_ranks(f"opening {self.root}", lock, merge)
+        self.hosts, self._owner, self.deadline, self._refusal, owner = opened
+        store = Store(self.root, self.lock)
+        redundancy = self._redundancy if redundant else None
+        level = open_level(self._node_local, redundancy, store, ranks)
+        provenance = self._facts | owner | {"hosts": self.hosts}
+        return Destination(store, ranks, provenance, level, Planner())
+
+    def check_writable(self) -> None:
+        """Raise a `CheckpointError` if the checkpoints are another run's, and may only be read."""
+        if self._refusal:
+            raise CheckpointError(self._refusal)

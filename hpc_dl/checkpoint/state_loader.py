@@ -1,0 +1,147 @@
+"""Loading the tracked objects, from a checkpoint or from the other ranks of an elastic job."""
+
+import json
+import logging
+import operator
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import TypeVar
+
+from hpc_dl.checkpoint.divergence import DivergenceMonitor
+from hpc_dl.checkpoint.membership import ElasticRanks
+from hpc_dl.checkpoint.on_divergence import DivergenceHandler
+from hpc_dl.checkpoint.restore import restore
+from hpc_dl.checkpoint.save_session import SaveSession
+from hpc_dl.checkpoint.state_transfer import StateReceiver
+from hpc_dl.checkpoint.tracked import TrackedObjects, known_to_some_rank
+from hpc_dl.core.step_clock import clock
+
+log = logging.getLogger("hpc_dl.checkpoint")
+
+T = TypeVar("T")
+
+
+class _RankLostError(Exception):
+    """A rank failed. Unlike ``PeerFailedError``, all survivors get it and can retry at once."""
+
+
+class StateLoader:
+    """Loads a state into the tracked objects, and continues the run from its step.
+
+    Args:
+        session: The checkpoints, and the ranks that read them.
+        tracked: The objects that receive the state.
+        monitor: Checks the loaded parameters for NaN.
+        on_divergence: Rules out the checkpoints that a rollback undoes, and is told the new step.
+    """
+
+    def __init__(
+        self,
+        session: SaveSession,
+        tracked: TrackedObjects,
+        monitor: DivergenceMonitor,
+        on_divergence: DivergenceHandler,
+    ):
+        self._session, self._tracked = session, tracked
+        self._monitor, self._on_divergence = monitor, on_divergence
+
+    def load_checkpoint(self, step: int | None) -> int | None:
+        """Load the newest usable checkpoint, or that of ``step``; return its step. Collective."""
+        while True:  # If a rank fails meanwhile, the survivors start over.
+            with suppress(_RankLostError), clock.saving():
+                return self._load_finite(step)
+
+    def _load_finite(self, step: int | None) -> int | None:
+        """Load a checkpoint with the current ranks, and go further back if it contains NaN.
+
+        Only checkpoints of releases that did not mark diverged ones have to be loaded to find out.
+        """
+        with_nan: list[int] = []
+        while (loaded := self._load(step, with_nan)) is not None:
+            done, has_nan = loaded
+            if has_nan and self._session.ranks.rank == 0:
+                log.warning("the parameters in the checkpoint of step %d contain NaN", done)
+            if not has_nan or step is not None:
+                return done
+            with_nan.append(done)
+        # If all checkpoints contain NaN, the initial parameters have been overwritten by now.
+        return self._load_finite(with_nan[0]) if with_nan else None
+
+    def _load(self, step: int | None, skip: list[int]) -> tuple[int, bool] | None:
+        """Load one checkpoint; return its step, and whether any rank's parameters contain NaN."""
+        session = self._session
+        session.reopen_if_membership_changed()
+        session.membership.follow(self._tracked.by_name.values())
+        store, ranks, _, level, _ = session.writer.destination
+        before = self._on_divergence.offending_step
+        read = partial(restore, before=before, may_differ=self._tracked.may_differ())
+        found = self._on_all_ranks(read, store, ranks, step, level, skip, self._tracked.needs)
+        if found is None:
+            self._monitor.reset(session.last_step)
+            return None
+        session.deferred = None
+        # A rank that receives only its own state loads it like a single-rank job.
+        place = (0, 1) if found.own else (ranks.rank, ranks.size)
+        what, tracked = f"loading step {found.step}", self._tracked
+        run = partial(self._on_all_ranks, ranks.run_and_reduce, what)
+        first = tracked.merge(found.states[0], found.union, found.own)
+        # In a pipeline, names that this rank does not know may belong to other stages.
+        elsewhere = run(
+            # A dict, to merge duplicates.
+            lambda: {json.dumps(tracked.unknown_names(first)): None},
+            operator.ior,
+            lambda distinct: known_to_some_rank(list(map(json.loads, distinct))),
+        )
+        # All ranks load or none does, because objects may make collective calls.
+        run(lambda: tracked.load([first, *found.states[1:]], *place, elsewhere, found.rank_states))
+        has_nan = run(lambda: self._monitor.reset(found.step), operator.or_)
+        session.scheduler.start(found.step)
+        self._on_divergence.continue_from(found.step)
+        session.writer.last_complete, session.writer.divergence = found.step, None
+        clock.restored(found.step)
+        if ranks.rank == 0:
+            if not found.own:
+                self._warn_of_data_positions()
+            log.info("resuming after step %d, from %s/", found.step, store.root)
+        return found.step, has_nan
+
+    def _warn_of_data_positions(self) -> None:
+        for name in self._tracked.data_sources():
+            log.warning(
+                "%s was saved on another world size, so its position refers to another division of "
+                "the data, and the rest of this epoch may skip or repeat samples. Resume on the "
+                "former number of ranks, or use a ShardedSampler, which resumes on any",
+                name,
+            )
+
+    def _on_all_ranks(self, call: Callable[..., T], *arguments: object) -> T:
+        """Make a call in which the ranks exchange messages, and return its result.
+
+        Raises:
+            _RankLostError: A rank of an elastic job failed meanwhile. Raised on every survivor.
+        """
+        results: list[T] = []
+        if self._session.membership.is_interrupted(lambda: results.append(call(*arguments))):
+            raise _RankLostError
+        return results[0]
+
+    def enter_job(self, elastic: ElasticRanks) -> int | None:
+        """Enter the job and load its state; return the step, or None if no rank has a state."""
+        session = self._session
+        try:
+            elastic.wait_for_admission()
+            elastic.follow(self._tracked.by_name.values())
+            receiver = StateReceiver(elastic.comm)
+            session.start(is_new=True)
+            found = receiver.wait()
+            if found is None:
+                return None
+            self._tracked.load(found.states, session.ranks.rank, session.ranks.size)
+        except Exception as error:
+            elastic.withdraw(error)
+            raise
+        self._monitor.reset(found.step)
+        session.scheduler.start(found.step)
+        self._on_divergence.continue_from(found.step)
+        return found.step

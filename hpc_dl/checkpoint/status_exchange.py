@@ -1,0 +1,86 @@
+"""The exchange in which the ranks agree on whether to save, stop or roll back after a step."""
+
+import time
+from collections.abc import Callable
+
+from hpc_dl.checkpoint.divergence import DivergenceMonitor
+from hpc_dl.checkpoint.save_scheduler import RankStatus
+from hpc_dl.checkpoint.save_session import SaveSession
+from hpc_dl.comm.protocol import FaultTolerant
+from hpc_dl.world import current, is_initialized
+
+
+class StatusExchange:
+    """Combines the status of all ranks; under a strategy, in the background while nothing happens.
+
+    Args:
+        session: Provides the schedule, the state of the last save, and the stop signals.
+        monitor: Provides the health of this rank's parameters.
+    """
+
+    def __init__(self, session: SaveSession, monitor: DivergenceMonitor):
+        self._session, self._monitor = session, monitor
+        self._strategy_steps = _strategy_steps()
+        """The world's count of steps under a strategy, as of the last exchange."""
+
+    def run(
+        self,
+        step: int,
+        synchronised: bool,
+        holds_saves: bool,
+        act: Callable[[RankStatus, bool, bool], None],
+    ) -> None:
+        """Agree with the other ranks. Collective: every rank must call it after the same step.
+
+        Args:
+            step: The number of completed steps.
+            synchronised: The ranks have synchronized for this call, so they decide now.
+            holds_saves: A save that is due at the interval is no reason to act.
+            act: Receives the agreed status, whether a save is due, and ``synchronised``. It is
+                not called if an exchange in the background has shown that there is nothing to do.
+        """
+        scheduler, group = self._session.scheduler, self._session.group
+        # The background thread of a job that may lose ranks would have to recover from that.
+        may_lose_ranks = self._session.elastic is not None or isinstance(group.comm, FaultTolerant)
+        steps = _strategy_steps()
+        is_local = steps > self._strategy_steps and not (synchronised or may_lose_ranks)
+        self._strategy_steps = steps
+        earlier = scheduler.collect()
+        if (
+            earlier is not None
+            and not synchronised
+            and self._is_uneventful(earlier[0], holds_saves)
+        ):
+            agreed = earlier[0]
+            scheduler.schedule(*earlier)
+            self._monitor.update(agreed.health, step)
+        else:
+            start, status = time.monotonic(), self._status(synchronised, is_local)
+            if earlier is not None and earlier[0].save:  # That exchange has taken the request.
+                status = status._replace(save=True)
+            agreed = status.agree(group)
+            act(agreed, scheduler.schedule(agreed, time.monotonic() - start), synchronised)
+        if agreed.is_local:
+            scheduler.exchange_in_background(self._status(synchronised, is_local), group)
+
+    def _status(self, synchronised: bool, is_local: bool) -> RankStatus:
+        """Return this rank's contribution to an exchange."""
+        writer, scheduler = self._session.writer, self._session.scheduler
+        watcher = self._session.watcher
+        # What the next exchange in the background finds is read only at the one after it.
+        next_check = 0.0 if synchronised else scheduler.longest_gap * (2 if is_local else 1)
+        reason = watcher.reason_to_stop(writer.save_seconds, next_check) or 0
+        status = scheduler.status(
+            reason, writer.failed, writer.stall_seconds, writer.write_seconds, self._monitor.health
+        )
+        return status._replace(save=watcher.take_save_request(), is_local=is_local)
+
+    def _is_uneventful(self, agreed: RankStatus, holds_saves: bool) -> bool:
+        """Return whether an exchange in the background leaves nothing to do. Equal on all ranks."""
+        is_due = self._session.scheduler.is_due(agreed) and not holds_saves
+        has_diverged = agreed.health or self._monitor.agreed is not None
+        return not (is_due or has_diverged or agreed.reason or agreed.failed or agreed.save)
+
+
+def _strategy_steps() -> int:
+    return current().strategy_steps if is_initialized() else 0
