@@ -2,7 +2,6 @@
 
 import warnings
 from collections.abc import Sequence
-from typing import Any
 
 import torch
 
@@ -11,10 +10,11 @@ from hpc_dl.errors import OptionError
 from hpc_dl.torch.patches import constant_when_compiled, on_unsynchronized_metric
 from hpc_dl.world import ProcessSet, current, init_framework, is_initialized
 from hpc_dl.world.devices import select_torch_device, torch_device
+from hpc_dl.world.state import CommunicatorLike
 
 
 def init(
-    comm: Any = None,
+    comm: CommunicatorLike = None,
     process_sets: Sequence[ProcessSet | Sequence[int]] | str | None = None,
     framework: str | None = "torch",
     *,

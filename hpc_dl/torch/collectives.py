@@ -10,14 +10,16 @@ consistent with the first.
 """
 
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, TypeAlias, overload
 
 import torch
 from torch.compiler import is_dynamo_compiling
 
 from hpc_dl.comm import Op
+from hpc_dl.comm.protocol import Array
 from hpc_dl.core.arrays import concatenate, from_host
 from hpc_dl.core.dynamo import inlined
+from hpc_dl.sync.options import HorovodCompressor
 from hpc_dl.torch.compression import Compression, find_compressor
 from hpc_dl.torch.derivatives import NONLINEAR, nonlinear_gradient, scattered_gradient_factor
 from hpc_dl.torch.memory import buffer_of, check_tensor, contiguous_copy, detach
@@ -26,6 +28,8 @@ from hpc_dl.world import collectives as shared
 from hpc_dl.world.collectives import GradientCollectives, HandleGroup, ScaleFactors, resolve_op
 
 Tensor = torch.Tensor
+#: The number of rows that an all-to-all sends to each rank.
+Splits: TypeAlias = Tensor | Array | Sequence[int]
 
 
 @inlined
@@ -33,7 +37,7 @@ def allreduce(
     tensor: Tensor,
     average: bool | None = None,
     name: str | None = None,
-    compression: Any = Compression.none,
+    compression: HorovodCompressor | str = Compression.none,
     op: Op | None = None,
     prescale_factor: float = 1.0,
     postscale_factor: float = 1.0,
@@ -116,7 +120,7 @@ def grouped_allreduce(
     tensors: Sequence[Tensor],
     average: bool | None = None,
     name: str | None = None,
-    compression: Any = Compression.none,
+    compression: HorovodCompressor | str = Compression.none,
     op: Op | None = None,
     prescale_factor: float = 1.0,
     postscale_factor: float = 1.0,
@@ -284,7 +288,7 @@ def broadcast_async_(
     buffer, dense = buffer_of(tensor)
     work = shared.broadcast_start(buffer, root_rank, name, process_set)
 
-    def finish(_: Any) -> Tensor:
+    def finish(_: object) -> Tensor:
         if dense.data_ptr() != tensor.data_ptr():
             tensor.detach().copy_(dense)
         return tensor
@@ -331,7 +335,7 @@ def broadcast(
 
 def alltoall_async(
     tensor: Tensor,
-    splits: Any = None,
+    splits: Splits | None = None,
     name: str | None = None,
     process_set: ProcessSet = global_process_set,
 ) -> Handle:
@@ -342,13 +346,25 @@ def alltoall_async(
     return Handle(handle, lambda result: result[0])
 
 
+@overload
+def alltoall(
+    tensor: Tensor, splits: None = None, name: str | None = None, process_set: ProcessSet = ...
+) -> Tensor: ...
+
+
+@overload
+def alltoall(
+    tensor: Tensor, splits: Splits, name: str | None = None, process_set: ProcessSet = ...
+) -> tuple[Tensor, Tensor]: ...
+
+
 @inlined
 def alltoall(
     tensor: Tensor,
-    splits: Any = None,
+    splits: Splits | None = None,
     name: str | None = None,
     process_set: ProcessSet = global_process_set,
-) -> Any:
+) -> Tensor | tuple[Tensor, Tensor]:
     """Split a tensor along dimension 0, send one slice to each rank, and receive theirs.
 
     Collective: every rank must call it. The operation is differentiable.
@@ -360,6 +376,7 @@ def alltoall(
         The received rows, concatenated in rank order. If ``splits`` was given, a tuple of these and
         an int32 tensor with the number of rows received from each rank.
     """
+    output: Tensor
     output, received = _differentiable(Alltoall, "alltoall", tensor, splits, name, process_set)
     return output if splits is None else (output, received)
 
@@ -383,7 +400,7 @@ def reducescatter_async(
 def reducescatter(
     tensor: Tensor,
     name: str | None = None,
-    compression: Any = Compression.none,
+    compression: HorovodCompressor | str = Compression.none,
     op: Op = Op.AVERAGE,
     process_set: ProcessSet = global_process_set,
     prescale_factor: float = 1.0,
@@ -431,7 +448,7 @@ def grouped_reducescatter_async(
 def grouped_reducescatter(
     tensors: Sequence[Tensor],
     name: str | None = None,
-    compression: Any = Compression.none,
+    compression: HorovodCompressor | str = Compression.none,
     op: Op = Op.AVERAGE,
     process_set: ProcessSet = global_process_set,
     prescale_factor: float = 1.0,
@@ -484,7 +501,7 @@ def _start(
     buffer, dense = buffer_of(out)
     work = shared.allreduce_start(buffer, op, factors.prescale(buffer), name, process_set, shapes)
 
-    def finish(_: Any) -> Tensor:
+    def finish(_: object) -> Tensor:
         if dense.data_ptr() != out.data_ptr():
             out.detach().copy_(dense)
         return out
@@ -524,7 +541,7 @@ def _group_by_type(tensors: Sequence[Tensor], op: Op) -> list[list[int]]:
     tensors = [detach(tensor) for tensor in tensors]
     if op is Op.ADASUM:  # Adasum combines each tensor separately.
         return [[i] for i in range(len(tensors))]
-    groups: dict[Any, list[int]] = {}
+    groups: dict[tuple[torch.dtype, torch.device], list[int]] = {}
     for i, tensor in enumerate(tensors):
         groups.setdefault((tensor.dtype, tensor.device), []).append(i)
     return list(groups.values())
@@ -535,7 +552,7 @@ def _allreduce(
     op: Op,
     factors: ScaleFactors,
     name: str | None,
-    compression: Any,
+    compression: HorovodCompressor | str,
     process_set: ProcessSet,
     shapes: shared.Shapes | None = None,
 ) -> Tensor:
@@ -547,7 +564,9 @@ def _allreduce(
     return result
 
 
-def _differentiable(function: Any, operator: str, tensor: Tensor, *options: Any) -> Any:
+def _differentiable(
+    function: type[torch.autograd.Function], operator: str, tensor: Tensor, *options: Any
+) -> Any:
     """Apply a collective's autograd function, or its operator while Dynamo traces the call."""
     if not is_dynamo_compiling():
         return apply_function(function, tensor, *options)
@@ -634,7 +653,7 @@ class Allgather(torch.autograd.Function):
     """Differentiable all-gather; each rank receives its rows of the averaged gradient."""
 
     @staticmethod
-    def forward(ctx: Any, tensor: Tensor, name: Any, group: ProcessSet) -> Any:
+    def forward(ctx: Any, tensor: Tensor, name: str | None, group: ProcessSet) -> Any:
         """Gather the tensors, and store which rows are this rank's."""
         parts = shared.allgather_parts_start(detach(tensor), name, group).wait()
         before = sum(len(part) for part in parts[: group.rank()])
@@ -659,7 +678,7 @@ class Broadcast(torch.autograd.Function):
     """Differentiable broadcast; only the root receives the averaged gradient."""
 
     @staticmethod
-    def forward(ctx: Any, tensor: Tensor, root: int, name: Any, group: ProcessSet) -> Tensor:
+    def forward(ctx: Any, tensor: Tensor, root: int, name: str | None, group: ProcessSet) -> Tensor:
         """Broadcast into a copy of ``tensor``."""
         ctx.root, ctx.is_root, ctx.group = root, current().comm.rank == root, group
         buffer, out = buffer_of(contiguous_copy(tensor))
@@ -685,7 +704,9 @@ class Alltoall(torch.autograd.Function):
     """Differentiable all-to-all; the gradients return to the ranks that sent the rows."""
 
     @staticmethod
-    def forward(ctx: Any, tensor: Tensor, splits: Any, name: Any, group: ProcessSet) -> Any:
+    def forward(
+        ctx: Any, tensor: Tensor, splits: Splits | None, name: str | None, group: ProcessSet
+    ) -> Any:
         """Exchange the rows, and store how many came from each rank."""
         output, counts = shared.alltoall_rows_start(detach(tensor), splits, name, group).wait()
         ctx.received, ctx.group = counts, group
@@ -706,7 +727,7 @@ class Reducescatter(torch.autograd.Function):
 
     @staticmethod
     def forward(
-        ctx: Any, tensor: Tensor, op: Op, factors: ScaleFactors, name: Any, group: Any
+        ctx: Any, tensor: Tensor, op: Op, factors: ScaleFactors, name: str | None, group: ProcessSet
     ) -> Any:
         ctx.how, ctx.group = (op, factors.product, group.size()), group
         return shared.reducescatter_start(detach(tensor), op, factors, name, group).wait()

@@ -19,7 +19,7 @@ class Compressor:
 
     @classmethod
     @inlined
-    def compress(cls, tensor: torch.Tensor) -> tuple[torch.Tensor, Any]:
+    def compress(cls, tensor: torch.Tensor) -> tuple[torch.Tensor, object]:
         """Return the tensor to send, and the context for ``decompress``."""
         if cls.wire_dtype is None or not tensor.dtype.is_floating_point:
             return tensor, tensor.dtype
@@ -29,6 +29,7 @@ class Compressor:
     @inlined
     def decompress(cls, tensor: torch.Tensor, ctx: Any) -> torch.Tensor:
         """Restore a reduced tensor to its original dtype, given the context from ``compress``."""
+        # `ctx` is Any because each subclass declares the type of its own context.
         return tensor.to(ctx)
 
 

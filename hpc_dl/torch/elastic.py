@@ -3,8 +3,8 @@
 import copy
 import itertools
 import math
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence, Sized
-from typing import Any
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence, Sized
+from typing import Any, SupportsInt
 
 import torch
 
@@ -28,7 +28,12 @@ class TorchState(ObjectState):
         **kwargs: Further stateful objects, and picklable values such as the epoch number.
     """
 
-    def __init__(self, model: Any = None, optimizer: Any = None, **kwargs: Any):
+    def __init__(
+        self,
+        model: torch.nn.Module | None = None,
+        optimizer: torch.optim.Optimizer | None = None,
+        **kwargs: Any,
+    ):
         given = {"model": model, "optimizer": optimizer, **kwargs}
         stateful = {name: value for name, value in given.items() if _has_state(value)}
         self._saved_parts: dict[str, Any] = dict.fromkeys(stateful)
@@ -41,7 +46,7 @@ class TorchState(ObjectState):
         for name, value in stateful.items():
             setattr(self, name, value)
 
-    def __setattr__(self, name: str, value: Any) -> None:
+    def __setattr__(self, name: str, value: object) -> None:
         super().__setattr__(name, value)
         if name in vars(self).get("_saved_parts", ()):
             self._save_part(name)
@@ -110,11 +115,11 @@ class TorchState(ObjectState):
                 sampler.reset()
 
 
-def _has_state(value: Any) -> bool:
+def _has_state(value: object) -> bool:
     return hasattr(value, "state_dict") and hasattr(value, "load_state_dict")
 
 
-def _is_divided(part: Any) -> bool:
+def _is_divided(part: object) -> bool:
     """Return whether an object is a sharded optimizer whose shards are replicated."""
     return is_sharded(part) and part.is_replicated
 
@@ -147,8 +152,11 @@ def _load(part: Any, state: Any, of_ranks: Sequence[Any], own: int, ranks: int) 
 def _copied(value: Any, before: Any = None) -> Any:
     """Deep-copy a nested state, reusing the tensors of the previous copy where they fit."""
     if isinstance(value, torch.Tensor):
-        if isinstance(before, torch.Tensor) and (before.shape, before.dtype, before.device) == (
-            *(value.shape, value.dtype, value.device),
+        if (
+            isinstance(before, torch.Tensor)
+            and before.shape == value.shape
+            and before.dtype == value.dtype
+            and before.device == value.device
         ):
             return before.copy_(value)
         return value.detach().clone()
@@ -199,7 +207,7 @@ class ElasticSampler(torch.utils.data.Sampler[int]):
         """
         self.processed_num += batch_size * self.num_replicas
 
-    def record_indices(self, indices: Collection[int]) -> None:
+    def record_indices(self, indices: Iterable[SupportsInt]) -> None:
         """Record the indices of samples that this rank has processed."""
         self.processed_indices.update(map(int, indices))
 

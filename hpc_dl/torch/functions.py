@@ -1,12 +1,12 @@
 """Broadcast parameters and optimizer state before training."""
 
-from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, TypeGuard, TypeVar
+from typing import TYPE_CHECKING, Any, TypeAlias, TypeGuard, TypeVar
 
 import torch
 
+from hpc_dl.comm import Communicator
 from hpc_dl.comm.base import BaseCommunicator, warn_once
 from hpc_dl.core.arrays import is_device_tensor
 from hpc_dl.core.compiled_names import uncompiled_name
@@ -29,11 +29,13 @@ if TYPE_CHECKING:
     from hpc_dl.torch.zero.optimizer import ShardedOptimizer
 
 T = TypeVar("T")
+#: The state dict of a module, or its parameters with or without their names.
+Parameters: TypeAlias = Mapping[str, object] | Iterable[tuple[str, object] | torch.Tensor]
 _HOST = torch.device("cpu")
 
 
 def broadcast_parameters(
-    params: Mapping[str, Any] | Iterable[Any],
+    params: Parameters,
     root_rank: int = 0,
     process_set: ProcessSet = global_process_set,
 ) -> None:
@@ -87,14 +89,14 @@ def _broadcast_all(
 def _buckets(tensors: NamedParameters) -> list[NamedParameters]:
     """Group the device tensors of each dtype into buckets; every other tensor gets its own."""
     buckets: list[NamedParameters] = []
-    last: dict[Any, NamedParameters] = {}
-    free = defaultdict[Any, int](int)
+    last: dict[tuple[torch.device, torch.dtype], NamedParameters] = {}
+    free: dict[tuple[torch.device, torch.dtype], int] = {}
     for name, tensor in tensors:
         if not is_device_tensor(tensor) or tensor.is_meta:
             buckets.append([(name, tensor)])
             continue
         kind = tensor.device, tensor.dtype
-        if tensor.nbytes >= free[kind]:
+        if tensor.nbytes >= free.get(kind, 0):
             last[kind], free[kind] = [], DEVICE_BUCKET_BYTES
             buckets.append(last[kind])
         last[kind].append((name, tensor))
@@ -105,7 +107,7 @@ def _buckets(tensors: NamedParameters) -> list[NamedParameters]:
 def broadcast_optimizer_state(
     optimizer: torch.optim.Optimizer,
     root_rank: int = 0,
-    model: Any = None,
+    model: torch.nn.Module | None = None,
     process_set: ProcessSet = global_process_set,
 ) -> None:
     """Broadcast an optimizer's state and hyperparameters from ``root_rank`` to all other ranks.
@@ -141,7 +143,8 @@ def _broadcast_options(
         UnsupportedError: only some ranks have a state. Raised on all ranks.
     """
     optimizer.follow_ranks()
-    if len({*allgather_object(optimizer.has_state(), None, process_set)} - {None}) > 1:
+    have_state = allgather_object(optimizer.has_state(), None, process_set)
+    if True in have_state and False in have_state:
         raise UnsupportedError(
             "broadcast_optimizer_state(): only some ranks have a state of this optimizer, which "
             "is sharded (shard=...). Call its load_state_dict() on all ranks, or broadcast the "
@@ -187,14 +190,15 @@ def _common_device(optimizer: torch.optim.Optimizer, process_set: ProcessSet) ->
     parameters = [p for group in optimizer.param_groups for p in group["params"]]
     comm = process_set.group().comm
     obstacles = allgather_object(_find_obstacle(parameters, comm), None, process_set)
-    if obstacle := next(filter(None, obstacles), ""):
-        warn_once(comm.rank, f"the optimizer state is broadcast through the host: {obstacle}")
-        return _HOST
+    for obstacle in obstacles:
+        if obstacle:
+            warn_once(comm.rank, f"the optimizer state is broadcast through the host: {obstacle}")
+            return _HOST
     device: torch.device = parameters[0].device
     return device
 
 
-def _find_obstacle(parameters: Sequence[torch.Tensor], comm: Any) -> str:
+def _find_obstacle(parameters: Sequence[torch.Tensor], comm: Communicator) -> str:
     """Return why this rank cannot broadcast on the device of its parameters; "" if it can."""
     if len({p.device for p in parameters}) > 1 or not is_device_tensor(parameters[0]):
         return "the parameters of a rank are not all on one accelerator"
@@ -207,7 +211,7 @@ def _find_obstacle(parameters: Sequence[torch.Tensor], comm: Any) -> str:
     return ""
 
 
-def _named_tensors(params: Mapping[str, Any] | Iterable[Any]) -> list[tuple[str, Any]]:
+def _named_tensors(params: Parameters) -> list[tuple[str, object]]:
     if isinstance(params, Mapping):
         named = [(uncompiled_name(str(name)), x) for name, x in params.items()]
         return sorted(named, key=lambda entry: entry[0])

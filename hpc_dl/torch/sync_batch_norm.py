@@ -111,7 +111,7 @@ class SyncBatchNorm(_BatchNorm):
 
     @classmethod
     def convert_sync_batchnorm(
-        cls, module: Any, process_set: ProcessSet = global_process_set
+        cls, module: torch.nn.Module, process_set: ProcessSet = global_process_set
     ) -> torch.nn.Module:
         """Replace every ``BatchNorm*d`` layer of a module with a ``SyncBatchNorm``.
 
@@ -141,8 +141,7 @@ class SyncBatchNorm(_BatchNorm):
             return new
         for name, child in module.named_children():
             setattr(module, name, cls.convert_sync_batchnorm(child, process_set))
-        result: torch.nn.Module = module
-        return result
+        return module
 
 
 def _differentiable_moments(x: Tensor, group: ProcessSet) -> Moments:
