@@ -17,6 +17,9 @@ from hpc_dl.errors import OptionError
 NAME = "hpc_dl"
 #: If this variable is ``hpc_dl``, scripts that request gloo, or no backend, get this one.
 DDP_BACKEND = "HPC_DL_DDP_BACKEND"
+#: Copies of ``sweep_task.TASK`` and ``framework_variables.LAUNCH_VARIABLES``. Importing those
+#: modules would slow down every ``import torch``.
+_TASK, _LAUNCH_VARIABLES = "HPC_DL_TASK", "HPC_DL_LAUNCH_VARIABLES"
 
 
 def check_autoload() -> None:
@@ -48,7 +51,7 @@ def register() -> None:
     import torch.distributed as dist
 
     use_cpus_in_accelerate(os.environ)
-    if "HPC_DL_TASK" in os.environ:  # No worker runs the processes of a shell script or mp.spawn.
+    if _TASK in os.environ:  # No worker runs the processes of a shell script or mp.spawn.
         import_module("hpc_dl.health.sweep_guard").install()
     if not dist.is_available() or NAME in dist.Backend.backend_list:
         return
@@ -64,7 +67,7 @@ def use_cpus_in_accelerate(environ: MutableMapping[str, str]) -> None:
 
     Otherwise each rank of an Accelerate or Transformers script silently trains alone.
     """
-    if "HPC_DL_LAUNCH_VARIABLES" not in environ or environ.get("WORLD_SIZE", "1") == "1":
+    if _LAUNCH_VARIABLES not in environ or environ.get("WORLD_SIZE", "1") == "1":
         return
     import torch
 

@@ -4,18 +4,21 @@ import functools
 import logging
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from hpc_dl.comm.kernels import as_int64, as_type, combine, is_integer, scale_integers
-from hpc_dl.comm.protocol import ANY, Array, Communicator, Op, Work
+from hpc_dl.comm.protocol import ANY, Array, Communicator, Op, T, Work
 from hpc_dl.comm.queue import CommQueue
 from hpc_dl.comm.stall import StallWatchdog
 from hpc_dl.comm.streams import keep_alive
 from hpc_dl.core.arrays import concatenate, host_view, is_bfloat16, is_device_tensor
 from hpc_dl.errors import HpcDlError, OptionError, UnsupportedError
+
+if TYPE_CHECKING:
+    import torch
 
 log = logging.getLogger("hpc_dl.comm")
 
@@ -317,7 +320,9 @@ class BaseCommunicator(ABC):
 
         return self._watched("reduce_scatter", x, run)
 
-    def reduce_scatter_into(self, out: Any, x: Any, op: Op = Op.SUM, scale: float = 1.0) -> None:
+    def reduce_scatter_into(
+        self, out: "torch.Tensor", x: "torch.Tensor", op: Op = Op.SUM, scale: float = 1.0
+    ) -> None:
         """Reduce ``x`` over all ranks, and write this rank's equally sized shard to ``out``.
 
         Like ``allgather_into`` and ``alltoall_into``, this takes contiguous device tensors whose
@@ -327,12 +332,16 @@ class BaseCommunicator(ABC):
         op, scale = self._resolve(x, Op(op), scale, "reduce_scatter")
         self._run_into("reduce_scatter", self._reduce_scatter_into, out, x, op, scale)
 
-    def allgather_into(self, out: Any, x: Any) -> None:
+    def allgather_into(self, out: "torch.Tensor", x: "torch.Tensor") -> None:
         """Concatenate every rank's ``x`` into ``out``, of which ``x`` may be a slice."""
         self._run_into("allgather", self._allgather_into, out, x)
 
     def alltoall_into(
-        self, out: Any, x: Any, out_counts: Counts = None, in_counts: Counts = None
+        self,
+        out: "torch.Tensor",
+        x: "torch.Tensor",
+        out_counts: Counts = None,
+        in_counts: Counts = None,
     ) -> None:
         """Split the flat tensor ``x`` among the ranks, and receive their splits in ``out``."""
         self._run_into("alltoall", self._alltoall_into, out, x, out_counts, in_counts)
@@ -358,20 +367,20 @@ class BaseCommunicator(ABC):
         empty = np.empty(0, np.uint8)
         self._queue.run(self._watched("barrier", empty, self._barrier))
 
-    def run(self, call: Callable[[], Any]) -> Any:
+    def run(self, call: Callable[[], T]) -> T:
         """Run ``call``, which may use this communicator, after all pending collectives."""
         return self._queue.run(call)
 
-    def submit(self, call: Callable[[], Any]) -> Work:
+    def submit(self, call: Callable[[], object]) -> Work:
         """Enqueue ``call``, which may use this communicator, after all pending collectives."""
         return self._queue.submit(call)
 
-    def launch(self, call: Callable[[], Any], device: Any = None) -> Work:
+    def launch(self, call: Callable[[], object], device: "torch.device | None" = None) -> Work:
         """Run ``call`` now, on a side stream; see ``hpc_dl.comm.streams.submit_on_device``."""
         work: Work = self._queue.launch(call, device)
         return work
 
-    def _start(self, call: Callable[[], Any], x: Array) -> Work:
+    def _start(self, call: Callable[[], Any], x: Any) -> Work:
         """Start a collective on ``x``: device collectives never go to the communication thread."""
         if self.has_device_streams and is_device_tensor(x):
 
@@ -390,11 +399,11 @@ class BaseCommunicator(ABC):
         """
         return False
 
-    def check_device(self, x: Any) -> None:
+    def check_device(self, x: "torch.Tensor") -> None:
         """Raise an error for a device tensor, unless it may be copied through the host."""
         raise UnsupportedError(self._no_device(x))
 
-    def note_host_copy(self, x: Any) -> None:
+    def note_host_copy(self, x: "torch.Tensor") -> None:
         """Log once that device tensors like ``x`` go through the host."""
         if self.size > 1:
             reason = self._why_host()
@@ -478,7 +487,7 @@ class BaseCommunicator(ABC):
 
     # --- argument checks, made before any rank waits for another ---------------------
 
-    def _resolve(self, x: Array, op: Op, scale: float, call: str) -> tuple[Op, float]:
+    def _resolve(self, x: Any, op: Op, scale: float, call: str) -> tuple[Op, float]:
         """Validate ``op`` and ``scale`` for the dtype of ``x``, and return the effective values.
 
         AVERAGE becomes a scaled SUM, except for integers; see ``_rescale``.

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 from hpc_dl.core.arrays import gpu_type
 from hpc_dl.core.launcher_env import (
+    COMM,
     ELASTIC,
     FLUX,
     ROSTER,
@@ -49,9 +50,9 @@ def choose(framework: str | None = None) -> Choice:
             them.
         LaunchError: The launcher's environment variables do not say where the ranks are.
     """
-    wanted = os.environ.get("HPC_DL_COMM", "")
+    wanted = os.environ.get(COMM, "")
     if wanted and wanted != "auto":
-        return Choice(wanted, "set by HPC_DL_COMM")
+        return Choice(wanted, f"set by {COMM}")
     if ROSTER in os.environ:
         if ELASTIC in os.environ and has_gpu(framework) and (backend := gpu_backend()):
             return Choice("torch", f"{backend.upper()} survives the loss of ranks", is_usual=True)

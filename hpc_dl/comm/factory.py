@@ -21,6 +21,7 @@ from hpc_dl.comm.choice import Choice, choose, horovod_is_replaced, installed_ho
 from hpc_dl.comm.protocol import Communicator
 from hpc_dl.comm.serial import SerialCommunicator
 from hpc_dl.core.launcher_env import (
+    COMM,
     ELASTIC,
     find_launcher,
     find_outer_launchers,
@@ -73,7 +74,7 @@ def make(spec: str = "auto", framework: str | None = None) -> tuple[Communicator
     maker = _MAKERS[parsed.name]
     options = [name for name in inspect.signature(maker).parameters if name != "framework"]
     check_options(parsed, "communicator", options)
-    if "serial" not in (spec, os.environ.get("HPC_DL_COMM")):
+    if "serial" not in (spec, os.environ.get(COMM)):
         _refuse_separate_worlds()
     rank = find_place().rank
     if parsed.name != "serial" and is_child_of_rank(parsed.name, rank, os.environ):
@@ -84,7 +85,7 @@ def make(spec: str = "auto", framework: str | None = None) -> tuple[Communicator
             communicator = maker(framework, **parsed.options)
     except MissingComponentError as error:
         launcher = find_launcher()
-        named = spec != "auto" or os.environ.get("HPC_DL_COMM", "") not in ("", "auto")
+        named = spec != "auto" or os.environ.get(COMM, "") not in ("", "auto")
         if named or launcher is None or launcher.size != 1:
             raise
         return SerialCommunicator(), Choice("serial", f"one rank needs no MPI: {error}")

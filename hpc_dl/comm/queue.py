@@ -5,6 +5,8 @@ import threading
 from collections.abc import Callable
 from typing import Any
 
+from hpc_dl.comm.protocol import T
+
 
 class QueuedWork:
     """Handle of a call on the communication thread."""
@@ -90,10 +92,11 @@ class CommQueue:
                 )
                 self._thread.start()
 
-    def run(self, call: Callable[[], Any]) -> Any:
+    def run(self, call: Callable[[], T]) -> T:
         """Run ``call`` after all earlier calls, and return its result."""
         if not self.idle():
-            return self.submit(call).wait()
+            result: T = self.submit(call).wait()
+            return result
         with self.running:
             outer, self._caller = self._caller, threading.get_ident()
             try:

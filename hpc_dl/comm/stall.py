@@ -18,6 +18,7 @@ from hpc_dl.comm.abort import end_job
 from hpc_dl.core.step_clock import clock
 from hpc_dl.core.text import list_ranks
 from hpc_dl.health import probe
+from hpc_dl.health.instrumentation import observed
 
 log = logging.getLogger("hpc_dl.comm")
 
@@ -33,9 +34,6 @@ REMEDY = (
     "Give all ranks equally many batches (hpc_dl.data.ShardedSampler, or steps_per_epoch of "
     "model.fit()), or let those that have no more call join()"
 )
-
-#: The number of collectives that this process has entered, on all communicators.
-collectives = 0
 
 _creation_order = itertools.count()
 
@@ -65,11 +63,11 @@ class StallWatchdog:
         self._closing, self._process = threading.Event(), os.getpid()
         self._thread: threading.Thread | None = None
         _open_watchdogs.add(self)
+        observed.current_collective = current_call
 
     def begin(self, name: str, x: Any) -> None:
         """Start monitoring the collective ``name`` on ``x``."""
-        global collectives
-        collectives += 1
+        observed.collectives += 1
         self._calls += 1
         if self._thread is None:
             self._start()

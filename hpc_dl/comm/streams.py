@@ -23,7 +23,7 @@ _gpus = functools.cache(gpu_module)
 def device_module() -> Any:
     """Return the accelerator's torch module once this process has initialized it, else None."""
     module = _gpus()
-    return module if getattr(module, "is_initialized", bool)() else None
+    return module if hasattr(module, "is_initialized") and module.is_initialized() else None
 
 
 def has_device_streams(comm: Communicator) -> bool:

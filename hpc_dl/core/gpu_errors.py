@@ -30,7 +30,8 @@ def late_mask() -> str:
 
 def _visible_gpus() -> int:
     # Unlike torch.cuda.device_count(), this asks the runtime, and not NVML and the variable.
-    return int(getattr(sys.modules.get("torch._C"), "_cuda_getDeviceCount", int)())
+    count = getattr(sys.modules.get("torch._C"), "_cuda_getDeviceCount", None)
+    return 0 if count is None else int(count())
 
 
 def explain_gpu_error(message: str) -> str:

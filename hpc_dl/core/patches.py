@@ -1,4 +1,4 @@
-"""Patches of Python and PyTorch that are needed below the adapters. Tested on torch 2.6 to 2.16.
+"""Patches of Python and PyTorch that are needed below the adapters.
 
 ``import torch`` loads this module through ``hpc_dl.torch_backend``, so it imports only modules
 that are loaded anyway.
@@ -112,7 +112,7 @@ def allow_monitored_barrier(dist: Any, name: str) -> None:
         group: Any = None, timeout: Any = None, wait_all_ranks: bool = False
     ) -> Any:
         used = dist.group.WORLD if group is None else group
-        if getattr(used, "getBackendName", str)() != name:
+        if not hasattr(used, "getBackendName") or used.getBackendName() != name:
             return original(group, timeout, wait_all_ranks)
         if isinstance(timeout, float):
             timeout = timedelta(seconds=timeout)

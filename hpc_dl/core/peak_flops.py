@@ -52,7 +52,7 @@ def peak_flops() -> float | None:
     if (given := positive_variable(PEAK_TFLOPS)) is not None:
         return given * 1e12
     cuda = getattr(sys.modules.get("torch"), "cuda", None)
-    # A node's GPUs are alike, and reading a name creates no context on that device.
+    # A node's GPUs are identical, and reading a name creates no context on that device.
     return peak_of(cuda.get_device_name(0)) if cuda and cuda.is_initialized() else None
 
 

@@ -15,7 +15,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from hpc_dl.core.launcher_env import RUN_DIR, real_path
+from hpc_dl.core.launcher_env import RUN_DIR, SUPERVISOR, real_path
 from hpc_dl.core.retries import is_transient, retry
 from hpc_dl.core.sweep_task import current_task
 from hpc_dl.errors import CheckpointError
@@ -68,7 +68,7 @@ def current_author() -> Author:
     run, submitted = os.path.abspath(run), ""
     identity, record = _identify(Path(run))
     # `hpc-dl launch` may run any command in the directory of a submitted run.
-    if "HPC_DL_SUPERVISOR" in os.environ:
+    if SUPERVISOR in os.environ:
         with suppress(KeyError, TypeError, ValueError):
             script, *arguments = record["command"]
             task, variables = current_task(), dict(record["settings"]["environment"])
@@ -181,7 +181,7 @@ def describe_refusal(path: Path, author: Author, this: Author) -> str:
     else:
         relation = f"this is {this}"
     option = shlex.quote(f"{CONTINUE_FROM}={author.run or _real(path)}")
-    if "HPC_DL_SUPERVISOR" in os.environ:
+    if SUPERVISOR in os.environ:
         how = f"pass `--set environment.{option}` to `hpc-dl resume` or `hpc-dl submit`"
     else:
         how = f"set {option}"

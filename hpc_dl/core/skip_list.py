@@ -33,7 +33,7 @@ class CountedBatch(NamedTuple):
 class SkipList:
     """Tells the sources of data which batches to drop, and collects those that they deliver."""
 
-    def __init__(self, count_gradients: Callable[[], int] = int) -> None:
+    def __init__(self, count_gradients: Callable[[], int] | None = None) -> None:
         """Create an empty list; ``count_gradients`` grows with each backward pass."""
         self._count_gradients = count_gradients
         self._last: tuple[Span, int] | None = None
@@ -49,7 +49,11 @@ class SkipList:
     def drops(self, span: Span) -> bool:
         """Return whether to drop a batch."""
         self.is_consulted = True
-        last, self._last = self._last, (span, self._count_gradients())
-        if last is not None and last[0][:2] == span[:2] and last[1] != self._last[1]:
-            self.training.add(span.source)  # Its previous batch has led to gradients.
+        gradients = 0 if self._count_gradients is None else self._count_gradients()
+        if self._last is not None:
+            previous, gradients_before = self._last
+            is_same_epoch = (previous.source, previous.epoch) == (span.source, span.epoch)
+            if is_same_epoch and gradients != gradients_before:
+                self.training.add(span.source)  # Its previous batch has led to gradients.
+        self._last = (span, gradients)
         return any(map(span.overlaps, self.spans))

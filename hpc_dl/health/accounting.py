@@ -21,7 +21,8 @@ from hpc_dl.core.step_clock import REPORT, clock
 from hpc_dl.errors import OptionError
 from hpc_dl.health import instrumentation
 from hpc_dl.health.instrumentation import median_low
-from hpc_dl.health.ledger import FOLDER, Interval, Ledger, append_interval, encode
+from hpc_dl.health.ledger import FOLDER, Ledger, LedgerInterval, append_interval, encode
+from hpc_dl.health.settings import ENABLED
 from hpc_dl.health.threads import start_hidden
 
 #: The model FLOPs of one step on one rank, for scripts that do not call ``set_flops``.
@@ -45,7 +46,7 @@ def is_sampled(rank: int, size: int) -> bool:
 def start(place: RankPlacement, environ: Mapping[str, str] = os.environ) -> None:
     """Begin to account for this rank's time, if it is sampled and the job has a run directory."""
     has_folder = environ.get(RUN_DIR) or environ.get(NEW_RUN_DIR)
-    if not has_folder or environ.get("HPC_DL_MONITOR") == "0":
+    if not has_folder or environ.get(ENABLED) == "0":
         return
     if not (ELASTIC in environ or is_sampled(place.rank, place.size or 1)):
         return
@@ -88,7 +89,7 @@ class Accountant:
         self._has_exact_steps = self._samples_ddp = self._closed = self._warned = False
         self._totals = _read_clock()
         self._samples, self._batches = 0, deque[int](maxlen=15)
-        self._intervals: list[Interval] = []
+        self._intervals: list[LedgerInterval] = []
         self._sizes = deque[tuple[float, int]](maxlen=1024)
         self._folder: Path | None = None
         self._writes = not self._elastic
@@ -118,12 +119,9 @@ class Accountant:
 
     def _position(self) -> tuple[int | None, int]:
         """Return this rank's current number, or None if it is not admitted, and the world size."""
-        module = sys.modules.get("hpc_dl.comm.tcp.member") if self._elastic else None
-        connect = getattr(module, "local_member", None)
-        if connect is None or not connect.cache_info().currsize:
-            return self._header.rank, self._size
-        number, workers = connect().number, connect().view.workers
-        return workers.index(number) if number in workers else None, len(workers)
+        if self._elastic and self.script.rank_and_size is not None:
+            return self.script.rank_and_size()
+        return self._header.rank, self._size
 
     def read(self, now: float) -> Ledger:
         """End an interval, and return the ledger so far."""
@@ -154,7 +152,7 @@ class Accountant:
             waits="measured" if clock.times().steps else sampled,
         )
 
-    def _interval(self, now: float) -> Interval:
+    def _interval(self, now: float) -> LedgerInterval:
         counts, self._counts, self._samples_ddp = self._counts, {}, True
         counts = dict(counts)  # The training thread may still be adding to it.
         reported = counts.pop(REPORT, 0)
@@ -170,7 +168,7 @@ class Accountant:
         # The median ignores the batches of a validation.
         samples = steps * median_low(list(self._batches) or [0])
         flops = steps * (clock.flops or self._flops or 0.0)
-        return Interval(now, data, saving, waiting, reduction, steps, samples, flops)
+        return LedgerInterval(now, data, saving, waiting, reduction, steps, samples, flops)
 
     def run(self) -> None:
         """Read the clock and write the ledger until `close`. No error reaches the script."""
@@ -232,7 +230,7 @@ class Accountant:
 
 
 def _read_clock() -> tuple[float, ...]:
-    """Return the total seconds of each phase of an `Interval`, including the current step."""
+    """Return the total seconds of each phase of an `LedgerInterval`, including the current step."""
     times = clock.times()
     data, checkpoint = times.data + clock.data, times.checkpoint + clock.checkpoint
     return data, checkpoint, times.waiting, times.reduction

@@ -51,7 +51,7 @@ class MainThread(NamedTuple):
     """Its own counters, of which the kernel may hide some from other processes."""
 
 
-class Sample(NamedTuple):
+class UsageSample(NamedTuple):
     """The cumulative usage of a rank at one tick."""
 
     main: Usage
@@ -65,7 +65,7 @@ class Sample(NamedTuple):
     """How often the main thread has blocked."""
 
 
-def take_sample(pid: int, probe: MainThread | None) -> Sample:
+def take_sample(pid: int, probe: MainThread | None) -> UsageSample:
     """Read the usage of a rank and its descendants."""
     stores = processes.threads_named(pid, _STORE_THREAD)
     main, _ = processes.usage(f"{pid}/task/{pid}")
@@ -77,7 +77,7 @@ def take_sample(pid: int, probe: MainThread | None) -> Sample:
     for child in processes.descendants(pid):
         own, reaped = processes.usage(child)
         children = children.plus(own).plus(reaped)
-    return Sample(
+    return UsageSample(
         main, process, children, probe, processes.state(pid) == "R", processes.sleeps(pid)
     )
 
@@ -86,12 +86,12 @@ class Activity:
     """Compares the consecutive samples of one rank."""
 
     def __init__(self) -> None:
-        self._last: Sample | None = None
+        self._last: UsageSample | None = None
         self._background = deque[bool](maxlen=5)
         self._bursts = deque[bool](maxlen=5)
         """For the last ticks in which the main thread ran, whether it did more than poll."""
 
-    def is_working(self, sample: Sample) -> bool:
+    def is_working(self, sample: UsageSample) -> bool:
         """Return whether the rank has worked since its previous sample."""
         last, self._last = self._last, sample
         if last is None:
@@ -99,7 +99,7 @@ class Activity:
         self._background.append(_works_in_background(last, sample))
         return self._works_on_main_thread(last, sample) or _is_sustained(self._background)
 
-    def _works_on_main_thread(self, last: Sample, sample: Sample) -> bool:
+    def _works_on_main_thread(self, last: UsageSample, sample: UsageSample) -> bool:
         used, now, before = sample.main.plus(last.main, -1), sample.probe, last.probe
         sleeps = sample.sleeps - last.sleeps
         # On an overloaded node, a busy thread may get hardly any CPU time.
@@ -131,7 +131,7 @@ def _has_io(used: Usage, least: Usage) -> bool:
     return used.read >= least.read or used.written >= least.written
 
 
-def _works_in_background(last: Sample, sample: Sample) -> bool:
+def _works_in_background(last: UsageSample, sample: UsageSample) -> bool:
     threads = sample.process.plus(last.process, -1).plus(sample.main.plus(last.main, -1), -1)
     children, probe = sample.children.plus(last.children, -1), sample.probe
     if _has_io(threads, _BACKGROUND) or _has_io(children, _BACKGROUND):

@@ -9,12 +9,14 @@ import sys
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
+from hpc_dl.health.instrumentation import observed
+
 _DUMPS = ("_dump_nccl_trace_json", "_dump_fr_trace_json")
 #: A diagnosis names this many messages of a batch, and its last.
 _MAX_MESSAGES = 7
 
 
-class Call(NamedTuple):
+class PendingCall(NamedTuple):
     """A collective that has not completed."""
 
     name: str
@@ -26,7 +28,7 @@ class Call(NamedTuple):
 def _dumps() -> Iterator[tuple[Any, dict[str, Any]]]:
     # The first dump fixes the recorder's size, which a script may set until it creates a group.
     world = getattr(sys.modules.get("torch.distributed.distributed_c10d"), "_world", None)
-    if not (getattr(world, "pg_map", None) or _own_count()):
+    if not (getattr(world, "pg_map", None) or observed.collectives):
         return
     module = sys.modules.get("torch._C._distributed_c10d")
     for name in _DUMPS:
@@ -41,7 +43,7 @@ def count() -> int:
         for _, trace in _dumps()
         for group in trace.get("pg_status", {}).values()
     )
-    return total + _own_count()
+    return total + observed.collectives
 
 
 def is_in_flight(is_blocked: bool) -> bool:
@@ -63,18 +65,14 @@ def _is_behind(trace: dict[str, Any]) -> bool:
     return any(g["last_enqueued_collective"] != g["last_completed_collective"] for g in groups)
 
 
-def _own_count() -> int:
-    return int(getattr(sys.modules.get("hpc_dl.comm.stall"), "collectives", 0))
-
-
-def own_call() -> Call | None:
+def own_call() -> PendingCall | None:
     """Return the collective that one of hpc_dl's communicators is in."""
-    current = getattr(sys.modules.get("hpc_dl.comm.stall"), "current_call", None)
+    current = observed.current_collective
     found = current() if current is not None else None
-    return None if found is None else Call(*found)
+    return None if found is None else PendingCall(*found)
 
 
-def pending_call() -> Call | None:
+def pending_call() -> PendingCall | None:
     """Return the oldest collective that has not completed.
 
     This takes tens of milliseconds and queries CUDA events, so it is only used for a diagnosis.
@@ -83,7 +81,9 @@ def pending_call() -> Call | None:
     return next(filter(None, calls), None) or own_call()
 
 
-def _oldest_pending(dump: Callable[[bool, bool], bytes], trace: dict[str, Any]) -> Call | None:
+def _oldest_pending(
+    dump: Callable[[bool, bool], bytes], trace: dict[str, Any]
+) -> PendingCall | None:
     def is_pending(entry: dict[str, Any]) -> bool:
         return not entry.get("retired") and entry.get("state") != "completed"
 
@@ -103,15 +103,15 @@ def _oldest_pending(dump: Callable[[bool, bool], bytes], trace: dict[str, Any]) 
             if not messages:
                 return _describe(batch[-1])
             earlier = [name.partition(" #")[0] for name in messages[:-1]]
-            return Call(", ".join([*earlier[:_MAX_MESSAGES], messages[-1]]))
+            return PendingCall(", ".join([*earlier[:_MAX_MESSAGES], messages[-1]]))
     return None
 
 
-def _describe(entry: dict[str, Any]) -> Call:
+def _describe(entry: dict[str, Any]) -> PendingCall:
     name = entry["profiling_name"].partition(":")[2] or entry["profiling_name"]
     number = entry.get("p2p_seq_id" if entry.get("is_p2p") else "collective_seq_id")
     # The inputs of the other collectives may differ between ranks.
     is_uniform = "reduce" in name or name == "broadcast"
     inputs = zip(entry.get("input_sizes", ()), entry.get("input_dtypes", ()), strict=False)
     shapes = [f"{dtype}{sizes}" for sizes, dtype in inputs if is_uniform]
-    return Call(f"{name} #{number}", ", ".join(shapes[:3]))
+    return PendingCall(f"{name} #{number}", ", ".join(shapes[:3]))

@@ -22,7 +22,7 @@ from hpc_dl.core.launcher_env import RUN_DIR, scheduled_job
 from hpc_dl.core.resources import raise_open_file_limit
 from hpc_dl.core.text import plural
 from hpc_dl.health.detector import STALL_SECONDS, StallDetector
-from hpc_dl.health.diagnosis import NodeReport, RankReport, StackGroup, diagnose, format_stacks
+from hpc_dl.health.diagnosis import NodeReport, RankActivity, StackGroup, diagnose, format_stacks
 from hpc_dl.health.records import FOLDER, Hang
 from hpc_dl.health.run_files import RunFiles
 from hpc_dl.health.settings import (
@@ -268,7 +268,7 @@ class Coordinator:
         absent = [n for n in nodes if not n.answer and (n.has_left or self._is_silent(n))]
         for node in sorted(absent, key=lambda node: -node.heard):
             if missing > 0 and node.ranks:
-                ranks = [RankReport(rank, member, "exited") for rank, member in node.ranks]
+                ranks = [RankActivity(rank, member, "exited") for rank, member in node.ranks]
                 reports.append(NodeReport(node.host, ranks, is_silent=not node.has_left))
                 missing -= len(ranks)
         return reports, max(0, missing)
@@ -278,7 +278,7 @@ class Coordinator:
         owners = [self._addresses.get(address, set()) for address in answer["unreachable"]]
         return NodeReport(
             host,
-            [RankReport(*fields) for fields in answer["ranks"]],
+            [RankActivity(*fields) for fields in answer["ranks"]],
             [StackGroup(*fields) for fields in answer["stacks"]],
             answer["fallback"],
             sorted({peer for found in owners if len(found) == 1 for peer in found} - {host}),

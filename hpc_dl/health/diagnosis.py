@@ -24,7 +24,7 @@ _REMARKS = {
 }
 
 
-class RankReport(NamedTuple):
+class RankActivity(NamedTuple):
     """What a rank is doing."""
 
     rank: int
@@ -50,7 +50,7 @@ class NodeReport(NamedTuple):
     """The answer of a node to a survey. Of a silent node, only the ranks' numbers are known."""
 
     host: str
-    ranks: Sequence[RankReport]
+    ranks: Sequence[RankActivity]
     stacks: Sequence[StackGroup] = ()
     fallback: str = ""
     """Why the stacks were taken in-process, if they were."""
@@ -63,8 +63,8 @@ class NodeReport(NamedTuple):
 def diagnose(nodes: Sequence[NodeReport], seconds: float) -> Hang:
     """Explain why a job has made no progress for ``seconds``.
 
-    >>> ranks = [RankReport(n, n, "waiting", "train.py:44", "all_reduce #812") for n in (0, 2)]
-    >>> odd = RankReport(1, 1, "running", "train.py:41")
+    >>> ranks = [RankActivity(n, n, "waiting", "train.py:44", "all_reduce #812") for n in (0, 2)]
+    >>> odd = RankActivity(1, 1, "running", "train.py:41")
     >>> diagnose([NodeReport("node06", ranks), NodeReport("node07", [odd])], 20).message
     'rank 1 on node07 has been at train.py:41 for 20 s; 2 ranks wait in all_reduce #812'
     """
@@ -77,7 +77,7 @@ def diagnose(nodes: Sequence[NodeReport], seconds: float) -> Hang:
 
 
 def _blame_network(
-    nodes: Sequence[NodeReport], ranks: Sequence[RankReport], duration: str
+    nodes: Sequence[NodeReport], ranks: Sequence[RankActivity], duration: str
 ) -> Hang | None:
     silent = [node.host for node in nodes if node.is_silent]
     down = [node for node in nodes if node.ports_down]
@@ -122,7 +122,7 @@ def _blame_network(
     )
 
 
-def _blame_ranks(ranks: Sequence[RankReport], duration: str) -> Hang:
+def _blame_ranks(ranks: Sequence[RankActivity], duration: str) -> Hang:
     if not ranks:
         return Hang(f"no rank has made progress {duration}")
     suspects = [rank for rank in ranks if rank.activity not in ("waiting", "finished", "exited")]
@@ -148,13 +148,13 @@ def _blame_ranks(ranks: Sequence[RankReport], duration: str) -> Hang:
     return hang
 
 
-def _suspicion(group: Sequence[RankReport]) -> tuple[bool, int, bool]:
+def _suspicion(group: Sequence[RankActivity]) -> tuple[bool, int, bool]:
     """Return a sort key by which the likeliest cause of a hang comes first."""
     activity = group[0].activity
     return activity in ("running", "gil"), len(group), activity == "running"
 
 
-def _messages_match(ranks: Sequence[RankReport]) -> bool:
+def _messages_match(ranks: Sequence[RankActivity]) -> bool:
     """Return whether all ranks wait for messages, and each send has its receive."""
     if not all(rank.call.startswith(("send ", "recv ")) for rank in ranks):
         return False
@@ -164,7 +164,7 @@ def _messages_match(ranks: Sequence[RankReport]) -> bool:
     return bool(sent) and sent == received
 
 
-def _compare_collectives(ranks: Sequence[RankReport], duration: str) -> Hang:
+def _compare_collectives(ranks: Sequence[RankActivity], duration: str) -> Hang:
     if _messages_match(ranks):
         return Hang(
             f"{_named(ranks, hosts=True)} have been in point-to-point calls {duration}, rank "
@@ -195,22 +195,22 @@ def _compare_collectives(ranks: Sequence[RankReport], duration: str) -> Hang:
     return _blame(text, "mismatch", groups[0])
 
 
-def _blame(message: str, kind: Kind, odd: Sequence[RankReport]) -> Hang:
+def _blame(message: str, kind: Kind, odd: Sequence[RankActivity]) -> Hang:
     hosts = tuple(dict.fromkeys(rank.host for rank in odd))
     return Hang(message, kind, tuple(r.rank for r in odd), tuple(r.member for r in odd), hosts)
 
 
 def _grouped(
-    ranks: Iterable[RankReport], key: Callable[[RankReport], Hashable]
-) -> list[list[RankReport]]:
+    ranks: Iterable[RankActivity], key: Callable[[RankActivity], Hashable]
+) -> list[list[RankActivity]]:
     """Group ranks by a key, with the smallest group first."""
-    groups: dict[Hashable, list[RankReport]] = {}
+    groups: dict[Hashable, list[RankActivity]] = {}
     for rank in ranks:
         groups.setdefault(key(rank), []).append(rank)
     return sorted(groups.values(), key=len)
 
 
-def _describe(group: Sequence[RankReport], duration: str) -> str:
+def _describe(group: Sequence[RankActivity], duration: str) -> str:
     first, who = group[0], f"{_named(group, hosts=True)} {_verb(group, 'has', 'have')}"
     if first.activity == "finished":
         return f"{who} finished the script, and the job has made no progress {duration}"
@@ -220,7 +220,7 @@ def _describe(group: Sequence[RankReport], duration: str) -> str:
     return f"{who} {where} {duration}{_REMARKS.get(first.activity, '')}"
 
 
-def _others(ranks: Iterable[RankReport]) -> str:
+def _others(ranks: Iterable[RankActivity]) -> str:
     """Summarize the ranks that are not at fault."""
     kinds = Counter(
         (f"in {r.call}", True) if r.activity == "waiting" else (f"at {r.place or 'exit'}", False)
@@ -228,12 +228,14 @@ def _others(ranks: Iterable[RankReport]) -> str:
     )
     text = ""
     for (where, waits), count in kinds.most_common(2):
-        verbs = ("waits", "wait") if waits else ("is", "are")
-        text += f"; {count:,} {'rank' if count == 1 else 'ranks'} {verbs[count > 1]} {where}"
+        if count == 1:
+            text += f"; 1 rank {'waits' if waits else 'is'} {where}"
+        else:
+            text += f"; {count:,} ranks {'wait' if waits else 'are'} {where}"
     return text
 
 
-def _at(rank: RankReport) -> str:
+def _at(rank: RankActivity) -> str:
     return f" at {rank.place}" if rank.place else ""
 
 
@@ -241,7 +243,7 @@ def _verb(subjects: Sequence[object], singular: str, plural: str) -> str:
     return singular if len(subjects) == 1 else plural
 
 
-def _named(ranks: Sequence[RankReport], hosts: bool = False) -> str:
+def _named(ranks: Sequence[RankActivity], hosts: bool = False) -> str:
     text = f"{_verb(ranks, 'rank', 'ranks')} {_listed(ranges(rank.rank for rank in ranks))}"
     return f"{text} on {_listed(list(dict.fromkeys(r.host for r in ranks)))}" if hosts else text
 

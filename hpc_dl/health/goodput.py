@@ -11,7 +11,7 @@ from itertools import pairwise
 from typing import NamedTuple
 
 from hpc_dl.core.averages import mean
-from hpc_dl.health.ledger import Interval, Ledger
+from hpc_dl.health.ledger import Ledger, LedgerInterval
 
 TRAINING, START_UP, DATA, WAITING = "training", "start-up", "data loading", "waiting"
 CHECKPOINTS, REPEATED, HANGS = "checkpoints", "repeated steps", "hangs"
@@ -23,7 +23,7 @@ REPLACEMENT_SECONDS = 600.0
 Period = tuple[float, float]
 
 
-class Allocation(NamedTuple):
+class AllocatedPeriod(NamedTuple):
     """A period in which a run held nodes: one start of a Slurm job, or one ``hpc-dl launch``."""
 
     begin: float
@@ -53,7 +53,7 @@ class Goodput(NamedTuple):
 
 
 def divide(
-    allocations: Sequence[Allocation], ledgers: Sequence[Ledger], hangs: Sequence[Period] = ()
+    allocations: Sequence[AllocatedPeriod], ledgers: Sequence[Ledger], hangs: Sequence[Period] = ()
 ) -> Goodput:
     """Divide the allocations of a run among the `CATEGORIES`.
 
@@ -137,7 +137,11 @@ def _merge_sizes(ledgers: Iterable[Ledger]) -> list[tuple[float, int]]:
 
 
 def _count_nodes(
-    allocation: Allocation, ledger: Ledger, sizes: Sequence[tuple[float, int]], now: float, new: int
+    allocation: AllocatedPeriod,
+    ledger: Ledger,
+    sizes: Sequence[tuple[float, int]],
+    now: float,
+    new: int,
 ) -> tuple[int, float, float, float]:
     """Return the world size, and the nodes that train, start a replacement and are idle.
 
@@ -164,7 +168,7 @@ def _count_nodes(
 
 
 def _divide_period(
-    ranks: Sequence[Interval], length: float, infers_waiting: bool
+    ranks: Sequence[LedgerInterval], length: float, infers_waiting: bool
 ) -> Iterator[tuple[str, float]]:
     """Yield each category's part of the mean rank's seconds, possibly in several pieces.
 

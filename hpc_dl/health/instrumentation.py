@@ -6,8 +6,8 @@ from Python's audit hook. Data loaders and native checkpoint I/O have no hook, s
 their signatures, stack levels and meaning for TorchScript and Dynamo. The wrappers change no
 result, and remove themselves from tracebacks.
 
-Each hook is installed when the script imports its module. They are tested on torch 2.6 to 2.16, and
-a function that a version lacks is not observed.
+Each hook is installed when the script imports its module. A function that the installed version
+lacks is not observed; docs/reference/versions.md lists the tested versions.
 """
 
 import gc
@@ -116,18 +116,25 @@ class Observations:
         """Set by the reader of ``loaded``. A data set may consist of checkpoint files, too."""
         self.loaded: float | None = None
         """The modification time of the newest checkpoint that was loaded while ``is_starting``."""
-        self.ddp: Callable[[], Any] = lambda: None
+        self.ddp: Callable[[], Any] | None = None
         """A weak reference to the last ``DistributedDataParallel`` model."""
         self._exposed = deque[float](maxlen=3)
         self.ddp_reduction: float | None = None
         """The typical seconds per step that DDP's reduction continues after backward."""
+        # `hpc_dl.comm`, which this package must not import, sets the remaining attributes.
+        self.collectives = 0
+        """The number of collectives that this process has entered, on all communicators."""
+        self.current_collective: Callable[[], tuple[str, str] | None] | None = None
+        """Describes the collective that this process is in. None until it has a communicator."""
+        self.rank_and_size: Callable[[], tuple[int | None, int]] | None = None
+        """In a fault-tolerant job, returns the current rank (None for a spare) and world size."""
 
     def sample_ddp(self) -> None:
         """Read the timers that DDP keeps anyway. Call it on the training thread, between steps.
 
         On GPUs, DDP times its first ten steps and then every hundredth.
         """
-        if (ddp := self.ddp()) is None:
+        if self.ddp is None or (ddp := self.ddp()) is None:
             return
         try:
             if ddp.device_type == "cpu":  # Timing every step synchronizes nothing here.

@@ -19,7 +19,7 @@ MAX_INTERVALS = 128
 STALE_SECONDS = 30.0
 
 
-class Interval(NamedTuple):
+class LedgerInterval(NamedTuple):
     """The totals of one rank between the end of the previous interval and ``end``.
 
     The phases are those of `hpc_dl.core.step_clock`, in seconds. The remainder is compute.
@@ -35,7 +35,7 @@ class Interval(NamedTuple):
     flops: float = 0.0
 
 
-#: The fields of an `Interval` that are seconds.
+#: The fields of an `LedgerInterval` that are seconds.
 PHASES = ("data", "checkpoint", "waiting", "reduction")
 
 
@@ -59,7 +59,7 @@ class Ledger(NamedTuple):
     first_step: float | None = None
     """The end of the first step, and so of start-up. The intervals begin here."""
     last_step: float | None = None
-    intervals: Sequence[Interval] = ()
+    intervals: Sequence[LedgerInterval] = ()
     sizes: Sequence[tuple[float, int]] = ()
     """The world size at the first step, and after each change."""
     saves: Sequence[tuple[float, int]] = ()
@@ -71,16 +71,16 @@ class Ledger(NamedTuple):
     waits: str = ""
     """How waiting for other ranks is known: ``measured``, ``sampled``, or not at all."""
 
-    def between(self, begin: float, end: float) -> Interval:
+    def between(self, begin: float, end: float) -> LedgerInterval:
         """Return the totals of a period, assuming constant rates within each interval."""
-        totals, since = [0.0] * (len(Interval._fields) - 1), self.first_step or 0.0
+        totals, since = [0.0] * (len(LedgerInterval._fields) - 1), self.first_step or 0.0
         for interval in self.intervals:
             overlap = min(end, interval.end) - max(begin, since)
             if overlap > 0:
                 part = overlap / (interval.end - since)
                 totals = [total + part * x for total, x in zip(totals, interval[1:], strict=True)]
             since = interval.end
-        return Interval(end, *totals)
+        return LedgerInterval(end, *totals)
 
     @property
     def is_running(self) -> bool:
@@ -88,7 +88,7 @@ class Ledger(NamedTuple):
         return not self.closed and time.time() - self.time < STALE_SECONDS
 
 
-def append_interval(intervals: list[Interval], begin: float, new: Interval) -> None:
+def append_interval(intervals: list[LedgerInterval], begin: float, new: LedgerInterval) -> None:
     """Add the latest interval to those that start at ``begin``, and keep their number bounded.
 
     A phase is counted only when it ends, so a long one does not fit into its interval. The excess
@@ -112,7 +112,7 @@ def append_interval(intervals: list[Interval], begin: float, new: Interval) -> N
         _merge_similar(intervals, begin)
 
 
-def _merge_similar(intervals: list[Interval], begin: float) -> None:
+def _merge_similar(intervals: list[LedgerInterval], begin: float) -> None:
     """Merge the two neighbors whose merger misplaces the fewest seconds."""
     ends = [begin, *(interval.end for interval in intervals)]
     step = (ends[-1] - begin) / (sum(interval.steps for interval in intervals) or math.inf)
@@ -128,7 +128,7 @@ def _merge_similar(intervals: list[Interval], begin: float) -> None:
     number = min(range(len(intervals) - 1), key=error)
     first, second = intervals[number : number + 2]
     sums = (a + b for a, b in zip(first[1:], second[1:], strict=True))
-    intervals[number : number + 2] = [Interval(second.end, *sums)]
+    intervals[number : number + 2] = [LedgerInterval(second.end, *sums)]
 
 
 def encode(ledger: Ledger) -> bytes:
@@ -159,7 +159,7 @@ def _decode(text: str) -> Ledger:
     return ledger._replace(
         rank=int(ledger.rank),
         host=str(ledger.host),
-        intervals=[Interval(*map(_finite, row)) for row in ledger.intervals],
+        intervals=[LedgerInterval(*map(_finite, row)) for row in ledger.intervals],
         sizes=[(_finite(at), int(size)) for at, size in ledger.sizes],
         saves=[(_finite(at), int(step)) for at, step in ledger.saves],
         restores=[(_finite(at), int(step)) for at, step in ledger.restores],

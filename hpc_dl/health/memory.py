@@ -19,7 +19,7 @@ from hpc_dl.core.files import replace_file
 from hpc_dl.core.launcher_env import NEW_RUN_DIR, RUN_DIR, SAVE_SIGNAL, find_place
 from hpc_dl.core.processes import descendants
 from hpc_dl.health import memory_usage
-from hpc_dl.health.memory_usage import ROOT, DeviceMemory, Limit
+from hpc_dl.health.memory_usage import ROOT, DeviceMemoryUsage, Limit
 
 MEMORY, OOM_KILL = Path("health", "memory.json"), Path("health", "out-of-memory.json")
 #: A node is near its limit above this fraction of it. It is also near it above the second fraction,
@@ -38,7 +38,7 @@ _KILLED_WORKER = re.compile(r"DataLoader worker \(pid(?:\(s\))? ([\d, ]+)\) (?:i
 REMEDY = "Request more memory, or use fewer loader workers, fewer ranks per node or a smaller batch"
 
 
-class NodeMemory(NamedTuple):
+class NodeMemoryUsage(NamedTuple):
     """The memory of one node, in bytes.
 
     Args:
@@ -129,11 +129,11 @@ class MemoryWatch:
         """The last value of each rank's kill counter. Slurm gives each task its own cgroup."""
         self._killed_at = -_EXIT_SECONDS
         self._limit = self._closest_limit()
-        self._peak, self._device, self._warning = 0, DeviceMemory(0, 0, 0), ""
+        self._peak, self._device, self._warning = 0, DeviceMemoryUsage(0, 0, 0), ""
         self._next_warning = 0
         """The usage above which to warn again."""
 
-    def observe(self, node: Any) -> NodeMemory:
+    def observe(self, node: Any) -> NodeMemoryUsage:
         """Take a sample, act on it, and return it. ``node`` is the monitor's view of its node."""
         # This comes first, because the launcher is about to kill the monitor after a failure.
         self._report_kill(node)
@@ -143,12 +143,16 @@ class MemoryWatch:
         self._peak = max(self._peak, limit.used)
         if self._is_near(limit) and limit.used >= self._next_warning and node.ranks:
             self._request_save(node, limit)
-        devices = [DeviceMemory(*x) for rank in node.ranks if (x := rank.samples.get("memory"))]
+        devices = [
+            DeviceMemoryUsage(*x) for rank in node.ranks if (x := rank.samples.get("memory"))
+        ]
         peak = max(device.peak for device in (self._device, *devices))
         self._device = max(devices, default=self._device)._replace(peak=peak)
         sizes = limit.used, limit.total, self._peak
         processes = self._describe_largest(), self._describe_growing()
-        return NodeMemory(node.host, *sizes, limit.source, *processes, *self._device, self._warning)
+        return NodeMemoryUsage(
+            node.host, *sizes, limit.source, *processes, *self._device, self._warning
+        )
 
     def _find_processes(self, ranks: Mapping[int, int]) -> None:
         found = {}
@@ -255,7 +259,7 @@ class MemoryLog:
         """Replace the file, once there is a run directory."""
         self._nodes |= {host: sample for host, sample in reports.items() if sample}
         if run is not None and self._nodes:
-            nodes = [NodeMemory(*sample)._asdict() for sample in self._nodes.values()]
+            nodes = [NodeMemoryUsage(*sample)._asdict() for sample in self._nodes.values()]
             _write(run / MEMORY, nodes)
 
 
@@ -286,10 +290,10 @@ def record_killed_worker(error: BaseException, earlier_kills: int) -> None:
         record_oom_kill(place.node, victim, limit)
 
 
-def read_memory(run: Path) -> list[NodeMemory]:
+def read_memory(run: Path) -> list[NodeMemoryUsage]:
     """Return the latest sample of each node of a run; empty if there is none."""
     with suppress(OSError, ValueError, TypeError, RecursionError):
-        return [NodeMemory(**node) for node in json.loads((run / MEMORY).read_bytes())]
+        return [NodeMemoryUsage(**node) for node in json.loads((run / MEMORY).read_bytes())]
     return []
 
 

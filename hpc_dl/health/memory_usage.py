@@ -23,7 +23,7 @@ class Limit(NamedTuple):
     total: int
 
 
-class DeviceMemory(NamedTuple):
+class DeviceMemoryUsage(NamedTuple):
     """The memory that PyTorch's allocator has reserved on a device, and its capacity, in bytes."""
 
     used: int
@@ -108,7 +108,7 @@ def process_name(pid: int, root: Path = ROOT) -> str:
     return _text(root / "proc" / str(pid) / "comm")
 
 
-def device_memory() -> DeviceMemory | None:
+def device_memory() -> DeviceMemoryUsage | None:
     """Return the memory of this process's fullest device, or None if it has not used one.
 
     This reads the allocator's counters, so it neither initializes a device nor waits for it.
@@ -120,7 +120,8 @@ def device_memory() -> DeviceMemory | None:
         return None
     found = []
     for module in (vars(torch).get(name) for name in ("cuda", "xpu", private) if torch):
-        if not (hasattr(module, "memory_stats") and getattr(module, "is_initialized", bool)()):
+        is_initialized = getattr(module, "is_initialized", None)
+        if not hasattr(module, "memory_stats") or is_initialized is None or not is_initialized():
             continue
         assert module is not None
         # The current device is thread-local, and so unknown to the thread that samples.
@@ -128,7 +129,7 @@ def device_memory() -> DeviceMemory | None:
             stats = module.memory_stats(index)
             if peak := stats.get("reserved_bytes.all.peak", 0):
                 total = module.get_device_properties(index).total_memory
-                found.append(DeviceMemory(stats["reserved_bytes.all.current"], peak, total))
+                found.append(DeviceMemoryUsage(stats["reserved_bytes.all.current"], peak, total))
     return max(found, default=None)
 
 

@@ -350,7 +350,7 @@ class NodeMonitor:
 
     def _survey(self) -> dict[str, Any]:
         from hpc_dl.health import links
-        from hpc_dl.health.diagnosis import RankReport
+        from hpc_dl.health.diagnosis import RankActivity
         from hpc_dl.health.survey import Subject, survey
 
         counted = self._counted_ranks()
@@ -374,7 +374,9 @@ class NodeMonitor:
             os.close(subject.dump)
         for r in counted:
             if r not in ranks:
-                reports.append(RankReport(r.rank, r.member, "finished" if r.finished else "exited"))
+                reports.append(
+                    RankActivity(r.rank, r.member, "finished" if r.finished else "exited")
+                )
         return {
             "ranks": reports,
             "stacks": stacks,

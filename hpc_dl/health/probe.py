@@ -233,10 +233,7 @@ def _accelerator() -> tuple[bool, int]:
 
 def _membership() -> dict[str, Any]:
     """Return the current rank and size of a fault-tolerant job. The rank of a spare is None."""
-    local_member = getattr(sys.modules.get("hpc_dl.comm.tcp.member"), "local_member", None)
-    if local_member is None or not local_member.cache_info().currsize:
+    if observed.rank_and_size is None:
         return {}
-    member = local_member()
-    workers = member.view.workers
-    rank = workers.index(member.number) if member.number in workers else None
-    return {"rank": rank, "size": len(workers)} if workers else {}
+    rank, size = observed.rank_and_size()
+    return {"rank": rank, "size": size} if size else {}

@@ -19,7 +19,7 @@ from typing import NoReturn
 from hpc_dl.core import processes
 from hpc_dl.core.files import anonymous_file
 from hpc_dl.core.framework_variables import LAUNCH_PORT
-from hpc_dl.core.launcher_env import ROSTER, RankPlacement, node_name
+from hpc_dl.core.launcher_env import LAUNCH_SOCKET, ROSTER, RankPlacement, node_name
 from hpc_dl.health import independent_ranks, instrumentation, probe
 from hpc_dl.health.settings import (
     ADDRESS,
@@ -31,8 +31,6 @@ from hpc_dl.health.settings import (
 )
 
 _PR_SET_NAME, _PR_SET_PTRACER = 15, 0x59616D61
-#: The launcher finds the processes that a job leaves behind by this variable.
-_JOB_MARK = "HPC_DL_LAUNCH_SOCKET"
 #: Together, these are equal on all ranks of a job, and differ from those of other jobs.
 _JOB_VARIABLES = (
     *(LAUNCH_PORT, "MASTER_PORT", "SLURM_JOB_ID", "SLURM_RESTART_COUNT", "PMIX_NAMESPACE"),
@@ -154,7 +152,9 @@ def _retitle(environ: Mapping[str, str]) -> None:
     ctypes.CDLL(None).prctl(_PR_SET_NAME, MONITOR_TITLE, 0, 0, 0)
     os.environ.update(dict(os.environ))  # This moves the values out of the overwritten memory.
     bounds = list(map(int, processes.stat_fields("self")[45:49]))
-    mark = os.fsencode(f"{_JOB_MARK}={environ[_JOB_MARK]}") if _JOB_MARK in environ else b""
+    mark = b""
+    if LAUNCH_SOCKET in environ:  # The launcher finds a job's leftover processes by this variable.
+        mark = os.fsencode(f"{LAUNCH_SOCKET}={environ[LAUNCH_SOCKET]}")
     for begin, end, text in zip(bounds[::2], bounds[1::2], (MONITOR_TITLE, mark), strict=False):
         if 0 < begin < end - len(text):
             ctypes.memmove(begin, text.ljust(end - begin, b"\0"), end - begin)

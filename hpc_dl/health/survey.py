@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 from hpc_dl.core import processes
 from hpc_dl.health import frames, stacks
-from hpc_dl.health.diagnosis import Activity, RankReport, Role, StackGroup
+from hpc_dl.health.diagnosis import Activity, RankActivity, Role, StackGroup
 from hpc_dl.health.frames import Frame
 from hpc_dl.health.stacks import NoStacksError, Threads
 
@@ -31,7 +31,7 @@ class Subject(NamedTuple):
     """The probe's answer, or None if it has given none."""
 
 
-def survey(subjects: Sequence[Subject]) -> tuple[list[RankReport], list[StackGroup], str]:
+def survey(subjects: Sequence[Subject]) -> tuple[list[RankActivity], list[StackGroup], str]:
     """Return a report on each rank, the distinct stacks, and why py-spy was not used, if so."""
     with ThreadPoolExecutor(_SPIES) as pool:
         found = list(pool.map(_examine, subjects))
@@ -49,7 +49,7 @@ def survey(subjects: Sequence[Subject]) -> tuple[list[RankReport], list[StackGro
     )
 
 
-def _examine(subject: Subject) -> tuple[RankReport, Threads, list[Threads], str]:
+def _examine(subject: Subject) -> tuple[RankActivity, Threads, list[Threads], str]:
     reason, details = "", subject.details
     try:
         own = stacks.spy_on(subject.pid)
@@ -89,7 +89,7 @@ def _python_children(pid: int) -> list[int]:
 
 def _report(
     subject: Subject, own: Threads, children: list[Threads], stopped_child: bool
-) -> RankReport:
+) -> RankActivity:
     main, state = own[0] if own else [], processes.state(subject.pid)
     call, arguments = (subject.details or {}).get("call") or (frames.communication_call(main), "")
     if not call and frames.has_backend_call(frame.file for stack in own for frame in stack):
@@ -111,4 +111,4 @@ def _report(
         activity = "gil"
     frame = None if subject.finished else frames.user_frame(main)
     place = frame.place if frame else ""
-    return RankReport(subject.rank, subject.member, activity, place, call, arguments)
+    return RankActivity(subject.rank, subject.member, activity, place, call, arguments)

@@ -4,9 +4,10 @@ import contextlib
 import importlib
 import os
 from collections.abc import Callable, Sequence
-from typing import Any, TypeVar
+from typing import Any, TypeAlias, TypeVar
 
 import keras
+from numpy.typing import ArrayLike
 
 from hpc_dl.core.arrays import is_device_tensor
 from hpc_dl.errors import UnsupportedError
@@ -18,6 +19,11 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 #: The supported backends, and their adapters.
 SERVED = {"tensorflow": "hpc_dl.tensorflow", "torch": "hpc_dl.torch", "jax": "hpc_dl.keras.jax"}
+
+#: A tensor of the backend. Its class is known only once Keras has been imported.
+Tensor: TypeAlias = Any
+#: A number, array, variable or backend tensor.
+TensorLike: TypeAlias = ArrayLike | keras.Variable
 
 #: Reduces the gradients of a step over the ranks.
 ReduceGradients = Callable[[Sequence[Gradient], DeferredReplicaGuard], list[Any]]

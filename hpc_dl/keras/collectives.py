@@ -1,24 +1,27 @@
 """Collectives on values and variables of any Keras backend, with Horovod's names."""
 
 from collections.abc import Iterable
-from typing import Any
+
+import keras
 
 from hpc_dl.comm import Op
 from hpc_dl.keras import backend
+from hpc_dl.keras.backend import Tensor, TensorLike
+from hpc_dl.sync.options import HorovodCompressor
 from hpc_dl.sync.parameters import ParameterSpec, check_parameters, warn_of_constants
 from hpc_dl.world import ProcessSet, global_process_set
 from hpc_dl.world.collectives import broadcast_start, pack, unpack
 
 
 def allreduce(
-    value: Any,
+    value: TensorLike,
     name: str | None = None,
     average: bool | None = None,
     prescale_factor: float = 1.0,
     postscale_factor: float = 1.0,
     op: Op | None = None,
-    compression: Any = backend.adapter.Compression.none,
-) -> Any:
+    compression: str | HorovodCompressor = backend.adapter.Compression.none,
+) -> Tensor:
     """Reduce a value over all ranks, and return the result as a backend tensor.
 
     On JAX, the collectives return a NumPy array for a host value, which may have 64 bits.
@@ -43,17 +46,17 @@ def allreduce(
     )
 
 
-def allgather(value: Any, name: str | None = None) -> Any:
+def allgather(value: TensorLike, name: str | None = None) -> Tensor:
     """Concatenate the values of all ranks along dimension 0, whose size may differ."""
     return backend.adapter.allgather(backend.as_operand(value), name=name)
 
 
-def broadcast(value: Any, root_rank: int, name: str | None = None) -> Any:
+def broadcast(value: TensorLike, root_rank: int, name: str | None = None) -> Tensor:
     """Return the value of ``root_rank`` on every rank, as a backend tensor."""
     return backend.adapter.broadcast(backend.as_operand(value), root_rank, name=name)
 
 
-def reducescatter(value: Any, name: str | None = None, op: Op = Op.AVERAGE) -> Any:
+def reducescatter(value: TensorLike, name: str | None = None, op: Op = Op.AVERAGE) -> Tensor:
     """Reduce a value over all ranks, and return this rank's shard along dimension 0."""
     return backend.adapter.reducescatter(backend.as_operand(value), name=name, op=op)
 
@@ -76,7 +79,7 @@ def join() -> int:
 
 
 def broadcast_variables(
-    variables: Iterable[Any],
+    variables: Iterable[keras.Variable],
     root_rank: int,
     process_set: ProcessSet = global_process_set,
     *,

@@ -3,6 +3,8 @@
 from collections.abc import Collection
 from typing import Any
 
+import keras
+
 from hpc_dl.checkpoint.format.tree import Flat, flatten, unflatten
 from hpc_dl.checkpoint.parts import Part, part_of
 from hpc_dl.checkpoint.parts.base import replicated_objects, state_for_new_rank
@@ -42,7 +44,13 @@ class TensorFlowKerasState(ObjectState):
         OptionError: The model has not been built.
     """
 
-    def __init__(self, model: Any, optimizer: Any = None, backend: Any = None, **kwargs: Any):
+    def __init__(
+        self,
+        model: keras.Model,
+        optimizer: keras.optimizers.Optimizer | None = None,
+        backend: object = None,
+        **kwargs: Any,
+    ):
         if not is_built(model):
             raise OptionError(
                 f"model {model.name!r} has no variables yet; first call its build(input_shape), "
@@ -109,7 +117,9 @@ class TensorFlowKerasState(ObjectState):
 class KerasState(TensorFlowKerasState):
     """The state of a Keras training run; see ``TensorFlowKerasState``."""
 
-    def __init__(self, model: Any, optimizer: Any = None, **kwargs: Any):
+    def __init__(
+        self, model: keras.Model, optimizer: keras.optimizers.Optimizer | None = None, **kwargs: Any
+    ):
         super().__init__(model, optimizer, **kwargs)
 
 
@@ -118,7 +128,7 @@ class _StateCallback(ModelCallback):
 
     of_all_ranks = True
 
-    def __init__(self, state: Any):
+    def __init__(self, state: ObjectState):
         super().__init__()
         self.state = state
 
@@ -129,7 +139,7 @@ class CommitStateCallback(_StateCallback):
     Place it after the callbacks that change the state.
     """
 
-    def __init__(self, state: Any, batches_per_commit: int = 1):
+    def __init__(self, state: ObjectState, batches_per_commit: int = 1):
         """Create the callback.
 
         Args:
@@ -142,17 +152,17 @@ class CommitStateCallback(_StateCallback):
         self.batches_per_commit = batches_per_commit
         self._committed = 0
 
-    def on_epoch_begin(self, epoch: int, logs: Any = None) -> None:
+    def on_epoch_begin(self, epoch: int, logs: dict[str, Any] | None = None) -> None:
         """Restart the batch count."""
         self._committed = 0
 
-    def on_train_batch_end(self, batch: int, logs: Any = None) -> None:
+    def on_train_batch_end(self, batch: int, logs: dict[str, Any] | None = None) -> None:
         """Commit the state every ``batches_per_commit`` batches."""
         if batch + 1 - self._committed >= self.batches_per_commit:
             self._committed = batch + 1
             self.state.commit()
 
-    def on_epoch_end(self, epoch: int, logs: Any = None) -> None:
+    def on_epoch_end(self, epoch: int, logs: dict[str, Any] | None = None) -> None:
         """Commit the state."""
         self.state.commit()
 
@@ -164,22 +174,22 @@ class UpdateBatchStateCallback(_StateCallback):
     of steps per epoch.
     """
 
-    def __init__(self, state: Any):
+    def __init__(self, state: ObjectState):
         super().__init__(state)
         self._before = 0
 
-    def on_epoch_begin(self, epoch: int, logs: Any = None) -> None:
+    def on_epoch_begin(self, epoch: int, logs: dict[str, Any] | None = None) -> None:
         """Record how many batches of this epoch were already completed."""
         self._before = self.state.batch
 
-    def on_train_batch_end(self, batch: int, logs: Any = None) -> None:
+    def on_train_batch_end(self, batch: int, logs: dict[str, Any] | None = None) -> None:
         """Count the batches that were executed together, and end the epoch if it is complete."""
         self.state.batch = self._before + batch + 1
         steps = (self.params or {}).get("steps")
         if self._before and steps and self.state.batch >= steps and self.coordinator is not None:
             self.coordinator.end_epoch()
 
-    def on_epoch_end(self, epoch: int, logs: Any = None) -> None:
+    def on_epoch_end(self, epoch: int, logs: dict[str, Any] | None = None) -> None:
         """Reset ``state.batch`` to 0."""
         self.state.batch = 0
 
@@ -187,19 +197,19 @@ class UpdateBatchStateCallback(_StateCallback):
 class UpdateEpochStateCallback(_StateCallback):
     """Track the number of completed epochs in ``state.epoch``, across calls of ``fit``."""
 
-    def __init__(self, state: Any):
+    def __init__(self, state: ObjectState):
         super().__init__(state)
         self._before: int = state.epoch
         self._first: int | None = None
 
-    def on_train_begin(self, logs: Any = None) -> None:
+    def on_train_begin(self, logs: dict[str, Any] | None = None) -> None:
         """Record how many epochs were already completed."""
         self._before, self._first = self.state.epoch, None
 
-    def on_epoch_begin(self, epoch: int, logs: Any = None) -> None:
+    def on_epoch_begin(self, epoch: int, logs: dict[str, Any] | None = None) -> None:
         """Record Keras' first epoch number: 0, or ``initial_epoch``."""
         self._first = epoch if self._first is None else self._first
 
-    def on_epoch_end(self, epoch: int, logs: Any = None) -> None:
+    def on_epoch_end(self, epoch: int, logs: dict[str, Any] | None = None) -> None:
         """Update ``state.epoch`` to the number of completed epochs."""
         self.state.epoch = self._before + epoch - (self._first or 0) + 1

@@ -29,7 +29,7 @@ class Callback(keras.callbacks.Callback):
     # Keras 2 would otherwise copy the logs to the host after each batch, and so wait for the GPU.
     _supports_tf_logs = True
 
-    def set_model(self, model: Any) -> None:
+    def set_model(self, model: keras.Model) -> None:
         """Attach the callback to a model of either Keras."""
         if keras_version(model) == 2:
             _refuse_sessions()
@@ -57,7 +57,7 @@ class Wrapper(Protocol):
 
     def scale_local(self, combined: Sequence[Any], variables: Sequence[Any]) -> list[Any]: ...
 
-    def run_update(
+    def _run_update(
         self, update: ApplyStep, gradients: Sequence[Any], variables: Sequence[Any]
     ) -> Any: ...
 
@@ -181,7 +181,7 @@ class OptimizerHooks:
 
         def step(values: Sequence[Any]) -> Any:
             values = self._reduce(values, variables) if reduces else values
-            return self.wrapper.run_update(update, values, variables)
+            return self.wrapper._run_update(update, values, variables)
 
         if not variables:
             return self._own_apply([], *args, **kwargs)

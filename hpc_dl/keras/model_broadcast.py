@@ -40,7 +40,7 @@ _ADAPTED = (
 )
 
 
-def broadcast_global_variables(root_rank: int, model: Any = None) -> None:
+def broadcast_global_variables(root_rank: int, model: keras.Model | None = None) -> None:
     """Broadcast a model's variables, optimizers and adapted layer state from one rank.
 
     Args:

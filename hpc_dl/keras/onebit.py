@@ -4,16 +4,17 @@ The optimizer's step counter decides inside the graph whether the variance is fr
 reduction reads the same counter.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import keras
 from keras import ops
 
+from hpc_dl.comm.protocol import Array
 from hpc_dl.compress import Policy
 from hpc_dl.compress.policy import shared_momentum
 from hpc_dl.errors import OptionError
-from hpc_dl.keras.backend import dense, to_numpy
+from hpc_dl.keras.backend import Tensor, dense, to_numpy
 from hpc_dl.sync.parameters import unwrap_variable
 
 
@@ -22,14 +23,16 @@ class SharedMomentum(keras.optimizers.Optimizer):
 
     def __init__(
         self,
-        learning_rate: Any = 1e-3,
+        learning_rate: float
+        | keras.optimizers.schedules.LearningRateSchedule
+        | Callable[[], float] = 1e-3,
         *,
         freeze_step: int,
         beta_1: float = 0.9,
         beta_2: float = 0.999,
         epsilon: float = 1e-7,
         floor: float = 0.1,
-        compression: Any = "onebit",
+        compression: str | Mapping[str, Any] = "onebit",
         **options: Any,
     ):
         super().__init__(learning_rate=learning_rate, **options)
@@ -55,11 +58,11 @@ class SharedMomentum(keras.optimizers.Optimizer):
         """
         return shared_momentum(self.compression, self.beta_1, self.freeze_step)
 
-    def receive_momentum(self, variables: Sequence[Any]) -> None:
+    def receive_momentum(self, variables: Sequence[keras.Variable]) -> None:
         """Treat the gradients of these variables as momentum after ``freeze_step``."""
         self._received = frozenset(id(unwrap_variable(variable)) for variable in variables)
 
-    def momenta(self, variables: Sequence[Any]) -> list[Any]:
+    def momenta(self, variables: Sequence[keras.Variable]) -> list[Array]:
         """Return the momentum of each variable as an array; an empty list before the first step."""
         if not self.built or not int(to_numpy(self.iterations)):
             return []
@@ -69,13 +72,15 @@ class SharedMomentum(keras.optimizers.Optimizer):
         }
         return [to_numpy(known[id(unwrap_variable(variable))]) for variable in variables]
 
-    def build(self, variables: Sequence[Any]) -> None:
+    def build(self, variables: Sequence[keras.Variable]) -> None:
         """Create the momentum and variance slots."""
         if not self.built:
             super().build(variables)
             self._m, self._v = self.add_optimizer_variables(variables, ["momentum", "velocity"])
 
-    def update_step(self, gradient: Any, variable: Any, learning_rate: Any) -> None:
+    def update_step(
+        self, gradient: Tensor, variable: keras.Variable, learning_rate: Tensor
+    ) -> None:
         """Update one variable."""
         index, kind = self._get_variable_index(variable), variable.dtype
         m, v, before = self._m[index], self._v[index], ops.convert_to_tensor(self._m[index])
@@ -200,7 +205,7 @@ class OneBitLamb(SharedMomentum):
         self.ratio_range, self.ratio_beta = tuple(ratio_range), ratio_beta
         self.factor_range, self.factor_change = tuple(factor_range), factor_change
 
-    def build(self, variables: Sequence[Any]) -> None:
+    def build(self, variables: Sequence[keras.Variable]) -> None:
         """Create the slots for momentum, variances, trust ratios and their factors."""
         if not self.built:
             super().build(variables)

@@ -23,10 +23,11 @@ this rank's rows, and ``hpc_dl.keras.zero`` updates them. With ``jit_compile`` o
 ``hpc_dl.keras.xla`` moves the call of ``apply`` out of the compiled step.
 """
 
+import os
 import warnings
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 from weakref import WeakKeyDictionary
 
 import keras
@@ -69,6 +70,7 @@ from hpc_dl.keras.patches import (
 from hpc_dl.keras.synchronizer import KerasSynchronizer, variable_names
 from hpc_dl.strategies import StepResult, Strategy, Travels, make
 from hpc_dl.strategies.allreduce import AllReduce
+from hpc_dl.strategies.registry import StrategySpec
 from hpc_dl.strategies.session import (
     check_allreduce_options,
     refuse_sample_counts,
@@ -77,6 +79,7 @@ from hpc_dl.strategies.session import (
 from hpc_dl.sync import state_of_rank
 from hpc_dl.sync.optimizer_compression import warn_of_unused_state
 from hpc_dl.sync.options import (
+    CompressionSpec,
     Gradient,
     GradientOptions,
     check_shared_momentum,
@@ -90,6 +93,9 @@ from hpc_dl.world import ProcessSet, current, global_process_set
 if TYPE_CHECKING:
     from hpc_dl.keras.zero import JoinedRank, ShardedUpdates
 
+#: An optimizer of Keras 3, or of Keras 2, which has the same interface.
+OptimizerT = TypeVar("OptimizerT", bound=keras.optimizers.Optimizer)
+
 #: Takes an optimizer, its update, and the gradients and variables for that update.
 RunUpdate = Callable[[Any, ApplyStep, Sequence[Any], Sequence[Any]], object]
 
@@ -101,24 +107,24 @@ _wrapped_rates: WeakKeyDictionary[Any, float | None] = WeakKeyDictionary()
 
 
 def DistributedOptimizer(  # noqa: N802  (Horovod's name)
-    optimizer: Any,
+    optimizer: OptimizerT,
     name: str | None = None,
     device_dense: str = "",
     device_sparse: str = "",
-    compression: Any = adapter.Compression.none,
+    compression: CompressionSpec = adapter.Compression.none,
     sparse_as_dense: bool = False,
     gradient_predivide_factor: float = 1.0,
     op: Op = Op.AVERAGE,
     backward_passes_per_step: int = 1,
     average_aggregated_gradients: bool = False,
     num_groups: int = 0,
-    groups: Any = None,
+    groups: int | Sequence[Sequence[keras.Variable]] | None = None,
     process_set: ProcessSet = global_process_set,
     scale_local_gradients: bool = True,
     guard: bool = True,
-    strategy: Any = None,
+    strategy: StrategySpec | None = None,
     shard: str | None = None,
-) -> Any:
+) -> OptimizerT:
     """Make a Keras optimizer apply gradients that are reduced over all ranks.
 
     Clipping, weight decay, loss scaling, moving averages and Keras' own gradient accumulation
@@ -237,8 +243,11 @@ def DistributedOptimizer(  # noqa: N802  (Horovod's name)
 
 
 def PartialDistributedOptimizer(  # noqa: N802  (Horovod's name)
-    optimizer: Any, *args: Any, local_layers: Any = None, **options: Any
-) -> Any:
+    optimizer: OptimizerT,
+    *args: Any,
+    local_layers: keras.Layer | Collection[keras.Layer] | None = None,
+    **options: Any,
+) -> OptimizerT:
     """Create a ``DistributedOptimizer`` that does not reduce the gradients of some layers.
 
     Args:
@@ -260,15 +269,15 @@ def PartialDistributedOptimizer(  # noqa: N802  (Horovod's name)
 
 
 def load_model(
-    filepath: Any,
+    filepath: str | os.PathLike[str],
     custom_optimizers: Sequence[type] | None = None,
     custom_objects: Mapping[str, Any] | None = None,
-    compression: Any = adapter.Compression.none,
+    compression: CompressionSpec = adapter.Compression.none,
     legacy_opts: bool = False,
-    strategy: Any = None,
+    strategy: StrategySpec | None = None,
     shard: str | None = None,
     **options: Any,
-) -> Any:
+) -> keras.Model:
     """Load a saved Keras model and distribute its optimizer, keeping the optimizer's state.
 
     A file has none of the options of ``DistributedOptimizer``, so pass them again. The model
@@ -341,7 +350,7 @@ class OptimizerWrapper:
             optimizer, options, label, find_rows, shard
         )
         self._caller_is_known = self.gathers_during_forward = False
-        self._run_update: RunUpdate | None = None
+        self._update_runner: RunUpdate | None = None
         self._strategy = strategy
         self._states_differ = False
         """Whether the ranks have loaded different optimizer states."""
@@ -447,23 +456,23 @@ class OptimizerWrapper:
         )
 
     @contextmanager
-    def updating_with(self, run: RunUpdate) -> Iterator[None]:
+    def _updating_with(self, run: RunUpdate) -> Iterator[None]:
         """Let ``run`` perform the updates that need no other rank, so that it can compile them."""
-        self._run_update = run if self._sharded is None else None
+        self._update_runner = run if self._sharded is None else None
         try:
             yield
         finally:
-            self._run_update = None
+            self._update_runner = None
 
-    def run_update(
+    def _run_update(
         self, update: ApplyStep, gradients: Sequence[Any], variables: Sequence[Any]
     ) -> Any:
         """Call the optimizer's own update with reduced gradients."""
-        if self._run_update is None:
+        if self._update_runner is None:
             return update(list(gradients))
-        return self._run_update(self._optimizer, update, gradients, variables)
+        return self._update_runner(self._optimizer, update, gradients, variables)
 
-    def reducing_when_applied(self) -> AbstractContextManager[None]:
+    def _reducing_when_applied(self) -> AbstractContextManager[None]:
         """Return a context in which Keras 2 computes gradients without reducing them yet."""
         return nullcontext() if self._hooks is None else self._hooks.reducing_when_applied()
 
@@ -598,11 +607,6 @@ class OptimizerWrapper:
     # --- replicated state -----------------------------------------------------------
 
     @property
-    def optimizer(self) -> Any:
-        """The optimizer that this wrapper makes distributed."""
-        return self._optimizer
-
-    @property
     def passes(self) -> BackwardPasses:
         """The number of backward passes per step, and whether their gradients are averaged."""
         return self._passes
@@ -611,11 +615,6 @@ class OptimizerWrapper:
     def process_set(self) -> ProcessSet:
         """The ranks that train one model."""
         return self._options.process_set
-
-    @property
-    def guard(self) -> bool:
-        """Whether the variables of the ranks are compared."""
-        return self._options.guard
 
     @property
     def learning_rate(self) -> Any:
@@ -700,7 +699,7 @@ class OptimizerWrapper:
 
     def _update(self, combined: Sequence[Any], variables: Sequence[Any]) -> None:
         scaled = self.scale_local(combined, variables)
-        self.run_update(lambda values: self._own_apply(values, variables), scaled, variables)
+        self._run_update(lambda values: self._own_apply(values, variables), scaled, variables)
 
     def scale_local(self, combined: Sequence[Any], variables: Sequence[Any]) -> list[Any]:
         """Return the gradients to apply; see ``scale_local_gradients``."""

@@ -102,7 +102,7 @@ class CompiledStep:
     def _trace(self, data: Any) -> Callable[[], Any] | None:
         """Return the step with its updates postponed, or None if that is not possible."""
         wrappers = distributions_of(self._model)
-        were_built = [is_optimizer_built(wrapper.optimizer) for wrapper in wrappers]
+        were_built = [is_optimizer_built(wrapper._optimizer) for wrapper in wrappers]
         calls: list[Postponed] = []
 
         def compute_gradients() -> tuple[Any, list[list[Any]]]:
@@ -128,19 +128,19 @@ class CompiledStep:
             updates.clear()
             for call, values in zip(calls, gradients, strict=True):
                 start = len(graph.get_operations())
-                with call.wrapper.updating_with(self._update):
+                with call.wrapper._updating_with(self._update):
                     call.update(values)
                 updates.append(_accesses(graph, start))
             return results
 
         whole = _concrete(take_step, jit_compile=False)
-        if were_built != [is_optimizer_built(wrapper.optimizer) for wrapper in wrappers]:
+        if were_built != [is_optimizer_built(wrapper._optimizer) for wrapper in wrappers]:
             # As tf.function does after creating variables. The step has seen an optimizer without
             # state, whose loss scale, for example, is a constant.
             return self._trace(data)
         for call, update in zip(calls, updates, strict=True):
             # A strategy changes the optimizer's state in Python, where the graph does not see it.
-            optimizer = call.wrapper.optimizer
+            optimizer = call.wrapper._optimizer
             state, rate = optimizer_variables(optimizer), learning_rate_variable(optimizer)
             update.reads |= {_handle(v) for v in state}
             update.writes |= {_handle(v) for v in state if v is not rate}
@@ -206,7 +206,7 @@ def _concrete(function: Callable[[], Any], jit_compile: bool) -> Any:
 @contextlib.contextmanager
 def _postponing(wrapper: OptimizerWrapper, calls: list[Postponed]) -> Iterator[None]:
     """Record the calls of an optimizer in the current graph, instead of making them."""
-    graph, optimizer = tf.compat.v1.get_default_graph(), wrapper.optimizer
+    graph, optimizer = tf.compat.v1.get_default_graph(), wrapper._optimizer
 
     def postpone(update: ApplyStep, gradients: Iterable[Any]) -> object:
         if tf.compat.v1.get_default_graph() is not graph:  # Gradients cannot leave a tf.cond.
@@ -231,7 +231,7 @@ def _postponing(wrapper: OptimizerWrapper, calls: list[Postponed]) -> Iterator[N
             )
 
         def minimize(*args: Any, **kwargs: Any) -> object:
-            with wrapper.reducing_when_applied():
+            with wrapper._reducing_when_applied():
                 return own_minimize(*args, **kwargs)
 
         methods: dict[str, Any] = {"apply_gradients": apply_gradients, "minimize": minimize}

@@ -98,7 +98,13 @@ from hpc_dl.world import (
 )
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    import keras
+
+    from hpc_dl.sync.options import CompressionSpec
     from hpc_dl.tensorflow import elastic
+    from hpc_dl.tensorflow.tensor_types import Variable
     from hpc_dl.world.timeline import start_timeline, stop_timeline
 
 #: Names of ``hpc_dl.keras`` that Horovod also exports from this module.
@@ -115,23 +121,23 @@ def __getattr__(name: str) -> Any:
 
 
 def DistributedOptimizer(  # noqa: N802  (Horovod's name)
-    optimizer: Any,
+    optimizer: "keras.optimizers.Optimizer | _tensorflow.compat.v1.train.Optimizer",
     name: str | None = None,
     use_locking: bool = False,
     device_dense: str = "",
     device_sparse: str = "",
-    compression: Any = Compression.none,
+    compression: "CompressionSpec" = Compression.none,
     sparse_as_dense: bool = False,
     backward_passes_per_step: int = 1,
     op: Op = Op.AVERAGE,
     gradient_predivide_factor: float = 1.0,
     average_aggregated_gradients: bool = False,
     num_groups: int = 0,
-    groups: Any = None,
+    groups: "int | Sequence[Sequence[Variable]] | None" = None,
     process_set: ProcessSet = global_process_set,
     scale_local_gradients: bool = True,
     guard: bool = True,
-) -> Any:
+) -> "keras.optimizers.Optimizer | _tensorflow.compat.v1.train.Optimizer":
     """Make an optimizer apply gradients that are reduced over all ranks.
 
     For a Keras optimizer, this is ``hpc_dl.keras.DistributedOptimizer``, which documents the

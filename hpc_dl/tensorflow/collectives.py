@@ -6,7 +6,7 @@ All of them work eagerly and in graphs, and are differentiable as in Horovod.
 import importlib
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, overload
 
 import numpy as np
 import tensorflow as tf
@@ -16,10 +16,15 @@ from hpc_dl.comm.mailbox import PeerFailedError
 from hpc_dl.comm.protocol import Array
 from hpc_dl.core.arrays import gpu_type
 from hpc_dl.errors import UnsupportedError
+from hpc_dl.sync.options import HorovodCompressor
 from hpc_dl.tensorflow import fusion, horovod_ops, host
 from hpc_dl.tensorflow.compression import Compression, find_compressor
 from hpc_dl.tensorflow.devices import warn_of_host_copies
 from hpc_dl.tensorflow.sessions import is_session_graph, name_of
+from hpc_dl.tensorflow.tensor_types import (
+    TensorLike,
+    TensorOrSlices,
+)
 from hpc_dl.world import ProcessSet, global_process_set
 from hpc_dl.world import collectives as shared
 from hpc_dl.world.collectives import (
@@ -92,18 +97,18 @@ def _copy(x: Any) -> Any:
 
 @host.without_autograph
 def allreduce(
-    tensor: Any,
+    tensor: TensorLike | tf.IndexedSlices,
     average: bool | None = None,
     device_dense: str = "",
     device_sparse: str = "",
-    compression: Any = Compression.none,
+    compression: str | HorovodCompressor = Compression.none,
     op: Op | None = None,
     prescale_factor: float = 1.0,
     postscale_factor: float = 1.0,
     name: str | None = None,
     process_set: ProcessSet = global_process_set,
     ignore_name_scope: bool = False,
-) -> Any:
+) -> TensorOrSlices:
     """Reduce a tensor over all ranks and return the result. This is differentiable.
 
     In a ``tf.function``, consecutive calls with the same options and dtype are fused into one
@@ -141,18 +146,18 @@ def allreduce(
 
 @host.without_autograph
 def grouped_allreduce(
-    tensors: Sequence[Any],
+    tensors: Sequence[TensorLike | tf.IndexedSlices],
     average: bool | None = None,
     device_dense: str = "",
     device_sparse: str = "",
-    compression: Any = Compression.none,
+    compression: str | HorovodCompressor = Compression.none,
     op: Op | None = None,
     prescale_factor: float = 1.0,
     postscale_factor: float = 1.0,
     process_set: ProcessSet = global_process_set,
     ignore_name_scope: bool = False,
     name: str | None = None,
-) -> list[Any]:
+) -> list[TensorOrSlices]:
     """Apply ``allreduce`` to several tensors at once. Their dtypes may differ."""
     op, compressor = resolve_op(op, average), find_compressor(compression)
     factors = ScaleFactors(prescale_factor, postscale_factor)
@@ -292,11 +297,11 @@ def _average(values: Any, process_set: ProcessSet) -> Any:
 
 @host.without_autograph
 def allgather(
-    tensor: Any,
+    tensor: TensorLike,
     name: str | None = None,
     ignore_name_scope: bool = False,
     process_set: ProcessSet = global_process_set,
-) -> Any:
+) -> tf.Tensor:
     """Concatenate the tensors of all ranks along dimension 0, whose size may differ.
 
     This is differentiable. As in Horovod, the gradient is averaged over the ranks, so an optimizer
@@ -307,11 +312,11 @@ def allgather(
 
 @host.without_autograph
 def grouped_allgather(
-    tensors: Sequence[Any],
+    tensors: Sequence[TensorLike],
     name: str | None = None,
     ignore_name_scope: bool = False,
     process_set: ProcessSet = global_process_set,
-) -> list[Any]:
+) -> list[tf.Tensor]:
     """Apply ``allgather`` to each of several tensors."""
     count, name = len(tensors), name_of(name, tensors)
 
@@ -374,12 +379,12 @@ def _gradient_rows(
 
 @host.without_autograph
 def broadcast(
-    tensor: Any,
+    tensor: TensorLike,
     root_rank: int,
     name: str | None = None,
     ignore_name_scope: bool = False,
     process_set: ProcessSet = global_process_set,
-) -> Any:
+) -> tf.Tensor:
     """Return the tensor of ``root_rank`` on every rank. This is differentiable."""
 
     name = name_of(name, [tensor])
@@ -414,14 +419,30 @@ def broadcast(
     return run(tf.convert_to_tensor(tensor))
 
 
-@host.without_autograph
+@overload
 def alltoall(
-    tensor: Any,
-    splits: Any = None,
+    tensor: TensorLike,
+    splits: None = None,
     name: str | None = None,
     ignore_name_scope: bool = False,
     process_set: ProcessSet = global_process_set,
-) -> Any:
+) -> tf.Tensor: ...
+@overload
+def alltoall(
+    tensor: TensorLike,
+    splits: TensorLike,
+    name: str | None = None,
+    ignore_name_scope: bool = False,
+    process_set: ProcessSet = global_process_set,
+) -> tuple[tf.Tensor, tf.Tensor]: ...
+@host.without_autograph
+def alltoall(
+    tensor: TensorLike,
+    splits: TensorLike | None = None,
+    name: str | None = None,
+    ignore_name_scope: bool = False,
+    process_set: ProcessSet = global_process_set,
+) -> tf.Tensor | tuple[tf.Tensor, tf.Tensor]:
     """Split a tensor along dimension 0 and send one part to each rank. This is differentiable.
 
     Args:
@@ -468,16 +489,16 @@ def _alltoall(
 
 @host.without_autograph
 def reducescatter(
-    tensor: Any,
+    tensor: TensorLike,
     device_dense: str = "",
-    compression: Any = Compression.none,
+    compression: str | HorovodCompressor = Compression.none,
     op: Op = Op.AVERAGE,
     name: str | None = None,
     process_set: ProcessSet = global_process_set,
     ignore_name_scope: bool = False,
     prescale_factor: float = 1.0,
     postscale_factor: float = 1.0,
-) -> Any:
+) -> tf.Tensor:
     """Reduce a tensor over all ranks, and return this rank's shard along dimension 0.
 
     This is differentiable. If the rows do not divide evenly, the first ranks get one extra row.
@@ -489,14 +510,14 @@ def reducescatter(
 
 @host.without_autograph
 def grouped_reducescatter(
-    tensors: Sequence[Any],
+    tensors: Sequence[TensorLike],
     device_dense: str = "",
-    compression: Any = Compression.none,
+    compression: str | HorovodCompressor = Compression.none,
     op: Op = Op.AVERAGE,
     process_set: ProcessSet = global_process_set,
     prescale_factor: float = 1.0,
     postscale_factor: float = 1.0,
-) -> list[Any]:
+) -> list[tf.Tensor]:
     """Apply ``reducescatter`` to each of several tensors."""
     factors = ScaleFactors(prescale_factor, postscale_factor)
     return _reducescatter(tensors, compression, op, factors, None, process_set)
@@ -551,7 +572,7 @@ def _reducescatter(
 
 
 @host.without_autograph
-def barrier(process_set: ProcessSet = global_process_set) -> Any:
+def barrier(process_set: ProcessSet = global_process_set) -> tf.Operation | None:
     """Block until all ranks have called this function.
 
     In a TensorFlow 1 graph, this returns the operation to run.
@@ -561,7 +582,7 @@ def barrier(process_set: ProcessSet = global_process_set) -> Any:
 
 
 @host.without_autograph
-def join() -> Any:
+def join() -> tf.Tensor:
     """Signal that this rank has run out of batches, and wait until all ranks have.
 
     Meanwhile, the rank contributes zeros to the reductions of the others. As in Horovod, averages

@@ -12,17 +12,17 @@ class Compressor:
     """Base class for Horovod-style compressors."""
 
     #: The dtype in which floating-point tensors are sent, if the compressor is a plain cast.
-    wire_dtype: ClassVar[Any] = None
+    wire_dtype: ClassVar[tf.DType | None] = None
 
     @classmethod
-    def compress(cls, tensor: Any) -> tuple[Any, Any]:
+    def compress(cls, tensor: tf.Tensor) -> tuple[tf.Tensor, tf.DType]:
         """Return the tensor to send, and the context for ``decompress``."""
         if cls.wire_dtype is None or not tensor.dtype.is_floating:
             return tensor, tensor.dtype
         return tf.cast(tensor, cls.wire_dtype), tensor.dtype
 
     @classmethod
-    def decompress(cls, tensor: Any, ctx: Any) -> Any:
+    def decompress(cls, tensor: tf.Tensor, ctx: tf.DType) -> tf.Tensor:
         """Return the tensor in its original dtype."""
         return tf.cast(tensor, ctx)
 

@@ -7,14 +7,15 @@ import os
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Any
 
 import tensorflow as tf
 
 from hpc_dl.comm.base import warn_once
+from hpc_dl.core.launcher_env import COMM
 from hpc_dl.errors import LaunchError, MissingComponentError, UnsupportedError
 from hpc_dl.world import Group, ProcessSet, current, init_framework, is_initialized
 from hpc_dl.world.calls import allgather_text
+from hpc_dl.world.state import CommunicatorLike
 
 log = logging.getLogger("hpc_dl")
 
@@ -23,7 +24,7 @@ _SHARING = "ranks on this GPU"
 
 
 def init(
-    comm: Any = None,
+    comm: CommunicatorLike = None,
     process_sets: Sequence[ProcessSet | Sequence[int]] | str | None = None,
     framework: str | None = "tensorflow",
 ) -> None:
@@ -51,7 +52,7 @@ def init(
         return
     select_gpu(group.comm.local_rank, group.comm.local_size)
     # The communicator `torch` makes this check itself, and elastic ranks start at different times.
-    is_automatic = comm in (None, "auto") and os.environ.get("HPC_DL_COMM", "") in ("", "auto")
+    is_automatic = comm in (None, "auto") and os.environ.get(COMM, "") in ("", "auto")
     if is_automatic and group.comm.name in ("mpi", "horovod"):
         own = _gpu_uuid(physical_index(0)) if has_gpu() else ""
         uuids = allgather_text(group.comm, own)

@@ -14,6 +14,9 @@ from hpc_dl.errors import OptionError
 from hpc_dl.sync.parameters import up_to_date
 from hpc_dl.tensorflow.functions import broadcast_variables
 from hpc_dl.tensorflow.sessions import is_session_graph
+from hpc_dl.tensorflow.tensor_types import (
+    Variable,
+)
 from hpc_dl.world.elastic import HostsUpdatedInterrupt, ObjectState, State, run
 
 __all__ = [
@@ -45,7 +48,12 @@ class TensorFlowState(ObjectState):
         OptionError: No variables were given, or a TensorFlow 1 graph has no session.
     """
 
-    def __init__(self, variables: Sequence[Any] | None = None, session: Any = None, **kwargs: Any):
+    def __init__(
+        self,
+        variables: Sequence[Variable] | None = None,
+        session: tf.compat.v1.Session | None = None,
+        **kwargs: Any,
+    ):
         if session is not None or is_session_graph():
             session = session or tf.compat.v1.get_default_session()
             if session is None:

@@ -9,11 +9,14 @@ from typing import Any
 import numpy as np
 import tensorflow as tf
 
-from hpc_dl.comm.protocol import Array
+from hpc_dl.comm.protocol import Array, T
 from hpc_dl.errors import OptionError, UnsupportedError
 from hpc_dl.sync.parameters import ParameterSpec, check_parameters, up_to_date, warn_of_constants
 from hpc_dl.tensorflow import host
 from hpc_dl.tensorflow.sessions import is_session_graph
+from hpc_dl.tensorflow.tensor_types import (
+    Variable,
+)
 from hpc_dl.world import ProcessSet, current, global_process_set, local_rank, local_size, rank
 from hpc_dl.world import collectives as shared
 from hpc_dl.world.collectives import broadcast_start, pack, unpack
@@ -22,11 +25,11 @@ from hpc_dl.world.process_sets import registered_process_sets
 
 @host.without_autograph
 def broadcast_variables(
-    variables: Iterable[Any],
+    variables: Iterable[Variable],
     root_rank: int,
     process_set: ProcessSet = global_process_set,
     inplace: bool = False,
-) -> Any:
+) -> tf.Operation | None:
     """Overwrite variables in place with their values on ``root_rank``.
 
     Args:
@@ -49,11 +52,11 @@ def broadcast_variables(
 
 @host.without_autograph
 def broadcast_(
-    variables: Sequence[Any],
+    variables: Sequence[Variable],
     root_rank: int,
     name: str | None = None,
     process_set: ProcessSet = global_process_set,
-) -> list[Any]:
+) -> list[tf.Tensor]:
     """Overwrite variables with their values on ``root_rank``, and return the new values."""
     natives = [up_to_date(v) for v in variables]
     received = _broadcast(natives, root_rank, name, process_set)
@@ -85,9 +88,9 @@ def _broadcast(
 
 
 def broadcast_object(
-    obj: Any = None,
+    obj: object = None,
     root_rank: int = 0,
-    session: Any = None,
+    session: tf.compat.v1.Session | None = None,
     name: str | None = None,
     process_set: ProcessSet = global_process_set,
 ) -> Any:
@@ -96,30 +99,30 @@ def broadcast_object(
 
 
 def allgather_object(
-    obj: Any,
-    session: Any = None,
+    obj: T,
+    session: tf.compat.v1.Session | None = None,
     name: str | None = None,
     process_set: ProcessSet = global_process_set,
-) -> list[Any]:
+) -> list[T]:
     """Return a list of every rank's picklable object, ordered by rank."""
     return shared.allgather_object(obj, name, process_set)
 
 
 def broadcast_object_fn(
     root_rank: int = 0,
-    session: Any = None,
+    session: tf.compat.v1.Session | None = None,
     name: str | None = None,
     process_set: ProcessSet = global_process_set,
-) -> Callable[[Any], Any]:
+) -> Callable[[object], Any]:
     """Return a function that broadcasts an object from ``root_rank``. ``session`` is ignored."""
 
-    def send(obj: Any) -> Any:
+    def send(obj: object) -> Any:
         return shared.broadcast_object(obj, root_rank, name, process_set)
 
     return send
 
 
-def broadcast_global_variables(root_rank: int) -> Any:
+def broadcast_global_variables(root_rank: int) -> tf.Operation:
     """Return an operation that broadcasts all global variables of a TensorFlow 1 graph.
 
     Raises:
@@ -145,14 +148,16 @@ class BroadcastGlobalVariablesHook(tf.compat.v1.train.SessionRunHook):
 
     def __init__(self, root_rank: int, device: str = ""):
         self.root_rank, self.device = root_rank, device
-        self.bcast_op: Any = None
+        self.bcast_op: tf.Operation | None = None
 
     def begin(self) -> None:
         """Add the broadcast to the graph, before that is finalized."""
         if self.bcast_op is None or self.bcast_op.graph is not tf.compat.v1.get_default_graph():
             self.bcast_op = broadcast_global_variables(self.root_rank)
 
-    def after_create_session(self, session: Any, coord: Any) -> None:
+    def after_create_session(
+        self, session: tf.compat.v1.Session, coord: tf.train.Coordinator | None
+    ) -> None:
         """Run the broadcast, after the variables have been initialized or restored."""
         session.run(self.bcast_op)
 
@@ -171,30 +176,30 @@ def _process_set(process_set_id: int) -> ProcessSet:
 
 
 @host.without_autograph
-def size_op(process_set_id: int = 0, name: str | None = None) -> Any:
+def size_op(process_set_id: int = 0, name: str | None = None) -> tf.Tensor:
     """Return the number of ranks in a process set as an int32 scalar, read at run time."""
     return _scalar(lambda: _process_set(process_set_id).size())
 
 
 @host.without_autograph
-def rank_op(name: str | None = None) -> Any:
+def rank_op(name: str | None = None) -> tf.Tensor:
     """Return this process's rank as an int32 scalar, read at run time."""
     return _scalar(rank)
 
 
 @host.without_autograph
-def local_size_op(name: str | None = None) -> Any:
+def local_size_op(name: str | None = None) -> tf.Tensor:
     """Return the number of ranks on this node as an int32 scalar, read at run time."""
     return _scalar(local_size)
 
 
 @host.without_autograph
-def local_rank_op(name: str | None = None) -> Any:
+def local_rank_op(name: str | None = None) -> tf.Tensor:
     """Return this process's rank within its node as an int32 scalar, read at run time."""
     return _scalar(local_rank)
 
 
 @host.without_autograph
-def process_set_included_op(process_set_id: int = 0, name: str | None = None) -> Any:
+def process_set_included_op(process_set_id: int = 0, name: str | None = None) -> tf.Tensor:
     """Return 1 if this rank belongs to a process set and 0 otherwise, as an int32 scalar."""
     return _scalar(lambda: int(_process_set(process_set_id).included()))

@@ -2,8 +2,8 @@
 
 import itertools
 import weakref
-from collections.abc import Mapping, Sequence
-from typing import Any, NoReturn
+from collections.abc import Collection, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, NoReturn
 
 import tensorflow as tf
 from tensorflow.python.eager import record
@@ -15,6 +15,7 @@ from hpc_dl.errors import OptionError, UnsupportedError
 from hpc_dl.sync import Saved, Traffic
 from hpc_dl.sync.optimizer_compression import warn_of_unused_state
 from hpc_dl.sync.options import (
+    CompressionSpec,
     Gradient,
     GradientOptions,
     compresses,
@@ -35,8 +36,16 @@ from hpc_dl.tensorflow import host
 from hpc_dl.tensorflow.collectives import allreduce_dense
 from hpc_dl.tensorflow.compression import Compression, parse_gradient_compression
 from hpc_dl.tensorflow.gradients import TensorFlowReduction
+from hpc_dl.tensorflow.tensor_types import (
+    Nested,
+    SourceAndGradient,
+    Variable,
+)
 from hpc_dl.world import Group, ProcessSet, global_process_set
 from hpc_dl.world.collectives import ScaleFactors
+
+if TYPE_CHECKING:
+    import keras
 
 
 class DistributedGradientTape(tf.GradientTape):
@@ -63,12 +72,12 @@ class DistributedGradientTape(tf.GradientTape):
         gradtape: tf.GradientTape,
         device_dense: str = "",
         device_sparse: str = "",
-        compression: Any = Compression.none,
+        compression: CompressionSpec = Compression.none,
         sparse_as_dense: bool = False,
         op: Op = Op.AVERAGE,
         gradient_predivide_factor: float = 1.0,
         num_groups: int = 0,
-        groups: Any = None,
+        groups: int | Sequence[Sequence[Variable]] | None = None,
         process_set: ProcessSet = global_process_set,
         scale_local_gradients: bool = True,
         guard: bool = True,
@@ -118,17 +127,17 @@ class DistributedGradientTape(tf.GradientTape):
         )
         self._hpc_dl_local = LocalVariables(process_set, scale_local_gradients)
 
-    def register_local_source(self, source: Any) -> None:
+    def register_local_source(self, source: Variable) -> None:
         """Exclude the gradient of a variable from the reduction."""
         self._hpc_dl_local.add(source)
 
     @host.without_autograph
     def gradient(
         self,
-        target: Any,
-        sources: Any,
-        output_gradients: Any = None,
-        unconnected_gradients: Any = tf.UnconnectedGradients.NONE,
+        target: Nested,
+        sources: Nested,
+        output_gradients: Nested | None = None,
+        unconnected_gradients: tf.UnconnectedGradients | str = tf.UnconnectedGradients.NONE,
         use_generic_names: bool = False,
     ) -> Any:
         """Compute the gradients of ``target`` and reduce them over all ranks.
@@ -228,11 +237,11 @@ class DistributedGradientTape(tf.GradientTape):
 
     def get_local_and_global_gradients(
         self,
-        target: Any,
-        sources: Sequence[Any],
-        output_gradients: Any = None,
+        target: Nested,
+        sources: Sequence[Variable | tf.Tensor],
+        output_gradients: Nested | None = None,
         use_generic_names: bool = False,
-    ) -> tuple[list[tuple[Any, Any]], list[tuple[Any, Any]]]:
+    ) -> tuple[list[SourceAndGradient], list[SourceAndGradient]]:
         """Return the ``(source, gradient)`` pairs of the local sources and of the reduced ones."""
         gradients = self.gradient(
             target, sources, output_gradients, use_generic_names=use_generic_names
@@ -245,7 +254,10 @@ class DistributedGradientTape(tf.GradientTape):
 
 
 def PartialDistributedGradientTape(  # noqa: N802  (Horovod's name)
-    gradtape: tf.GradientTape, *args: Any, local_layers: Any = None, **options: Any
+    gradtape: tf.GradientTape,
+    *args: Any,
+    local_layers: "keras.Layer | Collection[keras.Layer] | None" = None,
+    **options: Any,
 ) -> DistributedGradientTape:
     """Create a ``DistributedGradientTape`` that does not reduce the gradients of some layers.
 

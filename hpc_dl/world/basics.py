@@ -4,19 +4,18 @@ import os
 import sys
 from collections.abc import Sequence
 from importlib.util import find_spec
-from typing import Any
 
 from hpc_dl.comm.choice import has_gpu, installed_horovod
 from hpc_dl.core.dynamo import inlined
-from hpc_dl.core.launcher_env import TIMELINE
+from hpc_dl.core.launcher_env import TIMELINE, TRACKERS
 from hpc_dl.world import process_sets as registry
 from hpc_dl.world import state
 from hpc_dl.world.process_sets import ProcessSet
-from hpc_dl.world.state import current, is_initialized
+from hpc_dl.world.state import CommunicatorLike, current, is_initialized
 
 
 def init_framework(
-    comm: Any = None,
+    comm: CommunicatorLike = None,
     process_sets: Sequence[ProcessSet | Sequence[int]] | str | None = None,
     framework: str | None = None,
 ) -> None:
@@ -31,7 +30,7 @@ def init_framework(
         process_sets: Process sets to register, as ``ProcessSet`` objects or lists of ranks.
         framework: The framework of the calling adapter.
     """
-    if trackers := os.environ.get("HPC_DL_TRACKERS"):
+    if trackers := os.environ.get(TRACKERS):
         from hpc_dl.observe.trackers import check_trackers
 
         check_trackers(trackers)

@@ -8,6 +8,7 @@ safe as the program itself. Pickled data is never stored, or accepted from outsi
 
 import logging
 import pickle
+import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Any, ClassVar, NamedTuple
@@ -17,10 +18,11 @@ import numpy as np
 from hpc_dl.comm import Communicator, Op, Work
 from hpc_dl.comm.base import BaseCommunicator
 from hpc_dl.comm.kernels import is_integer, scale_integers
-from hpc_dl.comm.protocol import Array, stays_alone
+from hpc_dl.comm.protocol import Array, T, stays_alone
 from hpc_dl.comm.streams import keep_alive
 from hpc_dl.core.arrays import concatenate, from_host, host_view, is_device_tensor, torch_view
 from hpc_dl.core.arrays.gpus import refuse_capture
+from hpc_dl.core.step_clock import clock
 from hpc_dl.errors import HpcDlError, OptionError
 from hpc_dl.world.calls import CallSignature, broadcast_bytes
 from hpc_dl.world.devices import load_object
@@ -129,7 +131,7 @@ def allreduce_in_group(
         comm.allreduce(x, op, scale, name)
         return
     call = _describe(x, op, scale, name, shapes)
-    group.run(call, lambda: _allreduce(comm, x, op, scale), [x])
+    group.run(call, _named_in_timeline(call, lambda: _allreduce(comm, x, op, scale)), [x])
 
 
 def sum_in_step(group: Group, x: Any, label: str) -> None:
@@ -368,7 +370,7 @@ def barrier(process_set: ProcessSet) -> None:
 
 
 def broadcast_object(
-    obj: Any = None,
+    obj: object = None,
     root_rank: int = 0,
     name: str | None = None,
     process_set: ProcessSet = global_process_set,
@@ -404,8 +406,8 @@ def broadcast_object(
 
 
 def allgather_object(
-    obj: Any, name: str | None = None, process_set: ProcessSet = global_process_set
-) -> list[Any]:
+    obj: T, name: str | None = None, process_set: ProcessSet = global_process_set
+) -> list[T]:
     """Return a list with the picklable object of every rank, in rank order."""
     return gather_objects(process_set.group(), obj, name)
 
@@ -480,6 +482,7 @@ def _start(
     group: Group, call: CallSignature, x: Any, make: Callable[[], Any], changed: Sequence[Any] = ()
 ) -> Work:
     """Start a collective on ``x``, a host array or a device tensor."""
+    make = _named_in_timeline(call, make)
     if not is_device_tensor(x):
         return group.start(call, make, changed)
     _refuse_capture(group.comm, call.what)
@@ -489,6 +492,21 @@ def _start(
         return make()
 
     return group.start(call, make_on_device, changed, x.device)
+
+
+def _named_in_timeline(call: CallSignature, make: Callable[[], Any]) -> Callable[[], Any]:
+    """Return ``make``, with an event such as "allreduce.loss" if the caller has named the call."""
+    events = clock.events
+    if events is None or ".noname." in call.name:
+        return make
+
+    def make_and_record() -> Any:
+        begin = time.perf_counter()
+        result = make()
+        events.add(f"{call.what}.{call.name}", begin)
+        return result
+
+    return make_and_record
 
 
 def _refuse_capture(comm: Communicator, collective: str) -> None:

@@ -48,7 +48,8 @@ def select_torch_device(local_rank: int) -> None:
             if is_choosing_device(module):
                 # This only notes the device, for the seeds that torch has deferred, too. CUDA
                 # itself stays on GPU 0, so it would not do for anything else.
-                getattr(module, "_maybe_exchange_device", int)(selection.index)
+                if hasattr(module, "_maybe_exchange_device"):
+                    module._maybe_exchange_device(selection.index)
             else:
                 module.set_device(selection.index)
             selection.is_applied = threading.current_thread() is thread
@@ -74,7 +75,8 @@ def torch_device() -> Any:
         return torch.device("cpu")
     module, selection = gpu_module(), _selection
     if selection is None:
-        return torch.device(kind, getattr(module, "current_device", int)())
+        index = module.current_device() if hasattr(module, "current_device") else 0
+        return torch.device(kind, index)
     if threading.current_thread() is selection.thread:
         index = module.current_device()  # which runs the deferred choice
         # If another thread was the first to use the accelerator, the choice ran there instead.

@@ -9,7 +9,7 @@ import functools
 import logging
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar
 
 import numpy as np
 
@@ -29,6 +29,9 @@ log = logging.getLogger("hpc_dl")
 
 P = ParamSpec("P")
 T = TypeVar("T")
+
+#: The flags in the ``update_res`` of `State.on_hosts_updated`, as in Horovod.
+_REMOVED, _ADDED = 1, 2
 
 
 class HostsUpdatedInterrupt(RuntimeError):  # noqa: N818  (Horovod's name)
@@ -55,7 +58,7 @@ class State:
 
     def __init__(
         self,
-        bcast_object: Callable[[Any], Any] = broadcast_object,
+        bcast_object: Callable[[dict[str, Any]], dict[str, Any]] = broadcast_object,
         get_rank: Callable[[], int] = rank,
     ):
         self._bcast_object, self._rank = bcast_object, get_rank
@@ -123,7 +126,8 @@ class State:
             comm.vote(True)
         if comm.is_new or (comm.is_change_due and world.elastic_calls == 1):
             view = comm.view()
-            self.on_hosts_updated(time.time(), bool(view.retiring) + 2 * bool(view.waiting))
+            change = (_REMOVED if view.retiring else 0) | (_ADDED if view.waiting else 0)
+            self.on_hosts_updated(time.time(), change)
             raise HostsUpdatedInterrupt
 
     def save(self) -> None:
@@ -160,13 +164,18 @@ class ObjectState(State):
 
     def __init__(
         self,
-        bcast_object: Callable[[Any], Any] = broadcast_object,
+        bcast_object: Callable[[dict[str, Any]], dict[str, Any]] = broadcast_object,
         get_rank: Callable[[], int] = rank,
         **kwargs: Any,
     ):
         super().__init__(bcast_object, get_rank)
         self._saved_state = copy.deepcopy(kwargs)
         self._assign(kwargs)
+
+    if TYPE_CHECKING:  # The keyword arguments become attributes.
+
+        def __getattr__(self, name: str) -> Any: ...
+        def __setattr__(self, name: str, value: object) -> None: ...
 
     def save(self) -> None:
         self._saved_state = copy.deepcopy(self._values())

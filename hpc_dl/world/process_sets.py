@@ -1,7 +1,7 @@
 """Process sets: Horovod-style subgroups of ranks for collectives."""
 
-from collections.abc import Sequence
-from typing import Any
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -14,6 +14,9 @@ from hpc_dl.world.calls import CALLS, CallSignature, row_of
 from hpc_dl.world.group import Group
 from hpc_dl.world.state import World, current, is_mpi_communicator
 
+if TYPE_CHECKING:
+    from mpi4py import MPI
+
 _NOT_REGISTERED = (
     "is not registered; pass it to init(process_sets=[...]) or add_process_set() on all ranks"
 )
@@ -25,7 +28,12 @@ class ProcessSet:
     Register it with ``init`` or ``add_process_set`` before use.
     """
 
-    def __init__(self, ranks_or_comm: Any = None, *, ranks: Sequence[int] | None = None):
+    def __init__(
+        self,
+        ranks_or_comm: "Iterable[int] | MPI.Comm | None" = None,
+        *,
+        ranks: Sequence[int] | None = None,
+    ):
         """Define the set.
 
         Args:
@@ -34,7 +42,7 @@ class ProcessSet:
                 all ranks.
             ranks: Alias of ``ranks_or_comm``.
         """
-        given = ranks_or_comm if ranks is None else ranks
+        given: Any = ranks_or_comm if ranks is None else ranks
         self.mpi_comm: Any = given if is_mpi_communicator(given) else None
         everyone = given is None
         self._given = None if everyone or self.mpi_comm is not None else _sorted(given)
@@ -173,7 +181,7 @@ def _as_set(process_set: ProcessSet | Sequence[int]) -> ProcessSet:
     return process_set if isinstance(process_set, ProcessSet) else ProcessSet(process_set)
 
 
-def _sorted(ranks: Sequence[int]) -> list[int]:
+def _sorted(ranks: Iterable[int]) -> list[int]:
     return sorted({int(rank) for rank in ranks})
 
 

@@ -6,7 +6,7 @@ import sys
 import threading
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, SupportsIndex
 
 from hpc_dl.comm import abort as job_abort
 from hpc_dl.core.launcher_env import NEW_RUN_DIR, RUN_DIR, find_place
@@ -23,7 +23,12 @@ _BEGIN = time.monotonic()
 _reporters: dict[int, "Reporter"] = {}
 
 
-def report(step: Any = None, of: Any = None, epoch: Any = None, **metrics: Any) -> None:
+def report(
+    step: SupportsIndex | None = None,
+    of: SupportsIndex | None = None,
+    epoch: SupportsIndex | None = None,
+    **metrics: Any,
+) -> None:
     """Report training metrics, after every step or at any other interval.
 
     The metrics drive the progress bar, are written to ``metrics.jsonl`` in the run directory, and

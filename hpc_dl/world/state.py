@@ -8,7 +8,7 @@ import sys
 import threading
 import weakref
 from collections.abc import Callable, Sequence
-from typing import Any, NoReturn, Protocol
+from typing import TYPE_CHECKING, Any, NoReturn, Protocol, TypeAlias, Union
 
 from hpc_dl.comm import Choice, Communicator, SerialCommunicator, make, stall
 from hpc_dl.comm import abort as job_abort
@@ -22,7 +22,13 @@ from hpc_dl.core.shutdown import at_clean_exit
 from hpc_dl.errors import NotInitializedError, OptionError
 from hpc_dl.world.group import Group
 
+if TYPE_CHECKING:
+    from mpi4py import MPI
+
 log = logging.getLogger("hpc_dl")
+
+#: The ``comm`` argument of ``init``: a spec, a communicator, a list of ranks, or None to choose.
+CommunicatorLike: TypeAlias = Union[str, Communicator, "MPI.Comm", Sequence[int], None]
 
 NOT_INITIALIZED = (
     "hpc_dl is not initialized; call init() first (import hpc_dl.torch as hvd; hvd.init())"
@@ -111,7 +117,7 @@ def is_initialized() -> bool:
     return _running() is not None
 
 
-def start(comm: Any, framework: str | None) -> World:
+def start(comm: CommunicatorLike, framework: str | None) -> World:
     """Create the world from the ``comm`` argument of ``init``, or return the running one."""
     global _process_world
     if (running := _running()) is not None:

@@ -22,6 +22,7 @@ from hpc_dl.core import connection
 from hpc_dl.core.launcher_env import ELASTIC, RANK, ROSTER, ROSTER_SECRET, node_name
 from hpc_dl.core.shutdown import at_clean_exit
 from hpc_dl.errors import LaunchError, OptionError
+from hpc_dl.health.instrumentation import observed
 
 log = logging.getLogger("hpc_dl.comm")
 
@@ -48,7 +49,15 @@ def local_member() -> "Member":
     at_clean_exit(member.leave)
     if assigned_number() is not None:  # A server that was added later is not essential.
         before_end.append(member.end_others)
+    observed.rank_and_size = functools.partial(_rank_and_size, member)
     return member
+
+
+def _rank_and_size(member: "Member") -> tuple[int | None, int]:
+    """Return a member's current rank, or None if it is not a worker, and the number of workers."""
+    workers = member.view.workers
+    rank = workers.index(member.number) if member.number in workers else None
+    return rank, len(workers)
 
 
 def assigned_number() -> int | None:

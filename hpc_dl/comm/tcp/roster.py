@@ -18,7 +18,7 @@ import socket
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 from hpc_dl.comm.protocol import MembershipView
@@ -490,23 +490,23 @@ class Roster:
         """Send the next update: ``state`` to members that have just connected, else ``change``."""
         self._sequence = sequence = self._sequence + 1
 
-        def encode(kind: str) -> list[bytes]:
-            return [encode_json({kind: [sequence, *x]}) if x else b"" for x in (change, state)]
+        def encode(kind: str, update: Sequence[object] | None) -> bytes:
+            return encode_json({kind: [sequence, *update]}) if update else b""
 
-        direct = encode("update")
+        for_old, for_new = encode("update", change), encode("update", state)
         relays = self._choose_relays() if is_relayed(len(self._members)) else []
-        nbytes = sum(len(direct[relay.first == sequence]) for relay in relays)
+        nbytes = sum(len(for_new if relay.first == sequence else for_old) for relay in relays)
         overdue_at = time.monotonic() + _RELAY_TIMEOUT + nbytes / _RELAY_BANDWIDTH
-        self._updates[sequence] = _Update(direct[0], direct[1], overdue_at)
+        self._updates[sequence] = _Update(for_old, for_new, overdue_at)
         if not relays:
             # New members come last, because the others drop replies to a member they do not know.
             for member in self._members.values():
                 self._send_directly(member, sequence)
             return
-        relayed = encode("relay")
+        for_old, for_new = encode("relay", change), encode("relay", state)
         for relay in relays:
             self._send_directly(relay, sequence - 1)  # needed only if it was not a relay before
-            relay.send(relayed[relay.first == sequence])
+            relay.send(for_new if relay.first == sequence else for_old)
             relay.delivered = sequence
 
     def _choose_relays(self) -> list["_MemberConnection"]:

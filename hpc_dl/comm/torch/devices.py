@@ -369,13 +369,13 @@ class DeviceTensors(ThroughHost):
             return super()._reduce_scatter(x, op, scale)
         # The first ranks receive one extra row; the other shards are padded to that length.
         (rows, longer), row = divmod(len(x), self.size), x.shape[1:]
-        padded = tensor.new_zeros((self.size, rows + bool(longer), *row))
+        padded = tensor.new_zeros((self.size, rows + 1 if longer else rows, *row))
         split = longer * (rows + 1)
         padded[:longer] = tensor[:split].view(padded[:longer].shape)
         padded[longer:, :rows] = tensor[split:].view(self.size - longer, rows, *row)
         out = tensor.new_empty(padded.shape[1:])
         self._reduce_scatter_into(out, padded, op, scale)
-        part: Array = out[: rows + (self.rank < longer)]
+        part: Array = out if self.rank < longer else out[:rows]
         return part
 
     def _reduce_scatter_into(self, out: Any, x: Any, op: Op, scale: float) -> None:

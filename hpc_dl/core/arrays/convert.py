@@ -7,7 +7,7 @@ framework. ``ml_dtypes``, whose import can take a second, is imported on first u
 import functools
 import sys
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar, Union
+from typing import TYPE_CHECKING, Any, TypeAlias, TypeGuard, TypeVar, Union
 
 import numpy as np
 from numpy.typing import NDArray
@@ -16,6 +16,7 @@ from hpc_dl.errors import UnsupportedError
 
 if TYPE_CHECKING:
     import torch
+    from torch import Tensor
 
     #: bfloat16 as a NumPy type.
     BFLOAT16: np.dtype[np.generic]
@@ -30,7 +31,7 @@ ArrayOrTensorT = TypeVar("ArrayOrTensorT", Array, "torch.Tensor")
 _FLOAT16 = np.dtype(np.float16)
 
 
-def host_view(x: Any) -> Array:
+def host_view(x: object) -> Array:
     """View a tensor as a NumPy array of the same shape.
 
     Args:
@@ -80,17 +81,20 @@ def _torch_to_host(x: Any) -> Array:
         raise UnsupportedError(f"NumPy has no {x.dtype}; pass x.float() or x.half()") from None
 
 
-def torch_view(x: Array) -> Any:
+def torch_view(x: Array) -> "torch.Tensor":
     """View a NumPy array as a torch CPU tensor of the same shape and memory (if writable)."""
     torch = sys.modules["torch"]
     if not x.flags.writeable:
         x = x.copy()  # torch has no read-only tensors
+    tensor: Tensor
     if is_bfloat16(x.dtype):
-        return torch.from_numpy(x.view(np.int16)).view(torch.bfloat16)
-    return torch.from_numpy(x)
+        tensor = torch.from_numpy(x.view(np.int16)).view(torch.bfloat16)
+    else:
+        tensor = torch.from_numpy(x)
+    return tensor
 
 
-def from_host(array: Array, like: Any) -> Any:
+def from_host(array: Array, like: object) -> Any:
     """Convert a NumPy array to a tensor of ``like``'s framework, on its device.
 
     A torch tensor is returned unchanged. The result may share memory with ``array``, so do not use
@@ -110,9 +114,11 @@ def from_host(array: Array, like: Any) -> Any:
     return array
 
 
-def concatenate(parts: Sequence[Any]) -> Any:
+def concatenate(parts: Sequence[ArrayOrTensorT]) -> ArrayOrTensorT:
     """Concatenate NumPy arrays or torch tensors along dimension 0."""
-    return sys.modules["torch"].cat(parts) if _is_torch(parts[0]) else np.concatenate(parts)
+    join: Any = sys.modules["torch"].cat if _is_torch(parts[0]) else np.concatenate
+    joined: ArrayOrTensorT = join(parts)
+    return joined
 
 
 def is_device_tensor(x: object) -> bool:
@@ -120,15 +126,15 @@ def is_device_tensor(x: object) -> bool:
 
     TensorFlow tensors do not count, because its runtime copies them to the host on demand.
     """
-    return _is_torch(x) and not is_host_device(x.device)  # type: ignore[attr-defined]
+    return _is_torch(x) and not is_host_device(x.device)
 
 
-def is_host_device(device: Any) -> bool:
+def is_host_device(device: "torch.device") -> bool:
     """Return whether tensors on a ``torch.device`` can be viewed as NumPy arrays."""
     return bool(device.type == "cpu")
 
 
-def _is_torch(x: object) -> bool:
+def _is_torch(x: object) -> TypeGuard["torch.Tensor"]:
     torch = sys.modules.get("torch")
     return torch is not None and isinstance(x, torch.Tensor)
 

@@ -3,9 +3,12 @@
 import sys
 from collections import deque
 from collections.abc import Iterator
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from hpc_dl.errors import UnsupportedError
+
+if TYPE_CHECKING:
+    import torch
 
 
 def gpu_type() -> str | None:
@@ -23,7 +26,7 @@ def gpu_type() -> str | None:
     return accelerator.current_accelerator().type if accelerator.is_available() else None
 
 
-def gpu_module(device: Any = None) -> Any:
+def gpu_module(device: "torch.device | None" = None) -> Any:
     """Return the module of a torch device, such as ``torch.cuda``.
 
     Args:
@@ -132,4 +135,5 @@ class DeviceTimer:
 
     def _is_capturing(self) -> bool:
         """Return whether a graph is being captured, during which events cannot be timed."""
-        return bool(getattr(self._module, "is_current_stream_capturing", bool)())
+        query = getattr(self._module, "is_current_stream_capturing", None)
+        return query is not None and bool(query())

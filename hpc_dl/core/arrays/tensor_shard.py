@@ -1,10 +1,12 @@
 """Shards of a distributed tensor, and partial reads of checkpointed tensors."""
 
 from collections.abc import Sequence
-from typing import Any, NamedTuple, Protocol, runtime_checkable
+from typing import Any, NamedTuple, Protocol, overload, runtime_checkable
 
 import numpy as np
 from numpy.typing import NDArray
+
+from hpc_dl.core.arrays.convert import Array, ArrayOrTensor, ArrayOrTensorT
 
 #: In pipeline parallelism, the attribute that holds a parameter's name in the full model.
 NAME_IN_MODEL = "_hpc_dl_name_in_model"
@@ -35,7 +37,15 @@ class StoredTensor(Protocol):
         """Read the block at ``offsets`` into a new array; by default the full tensor."""
 
 
-def read_box(tensor: Any, offsets: Sequence[int], shape: Sequence[int]) -> Any:
+@overload
+def read_box(tensor: StoredTensor, offsets: Sequence[int], shape: Sequence[int]) -> Array: ...
+@overload
+def read_box(
+    tensor: ArrayOrTensorT, offsets: Sequence[int], shape: Sequence[int]
+) -> ArrayOrTensorT: ...
+def read_box(
+    tensor: StoredTensor | ArrayOrTensor, offsets: Sequence[int], shape: Sequence[int]
+) -> ArrayOrTensor:
     """Read a rectangular block from a `StoredTensor`, an array or a framework tensor.
 
     >>> read_box(np.arange(12).reshape(3, 4), (1, 2), (2, 1)).tolist()

@@ -1,7 +1,7 @@
 """The callback that broadcasts a model and its optimizer when training begins."""
 
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any
 
 import keras
@@ -39,7 +39,12 @@ class BroadcastGlobalVariablesCallback(ModelCallback):
 
     of_all_ranks = True
 
-    def __init__(self, root_rank: int, device: str = "", local_variables: Any = None):
+    def __init__(
+        self,
+        root_rank: int,
+        device: str = "",
+        local_variables: keras.Variable | Collection[keras.Variable] | None = None,
+    ):
         """Create the callback.
 
         Args:
@@ -57,7 +62,7 @@ class BroadcastGlobalVariablesCallback(ModelCallback):
         for variable in given if isinstance(given, list | tuple | set) else [given]:
             self.register_local_var(variable)
 
-    def register_local_var(self, variable: Any) -> None:
+    def register_local_var(self, variable: keras.Variable) -> None:
         """Exclude a variable from the broadcast."""
         if not hasattr(variable, "assign"):
             raise OptionError(
@@ -67,7 +72,7 @@ class BroadcastGlobalVariablesCallback(ModelCallback):
             raise backend.adapter.unsupported("local_variables")
         self._local.add(variable)
 
-    def set_model(self, model: Any) -> None:
+    def set_model(self, model: keras.Model) -> None:
         """Attach the callback to a model, which is broadcast unless it has been already."""
         super().set_model(model)
         optimizer = getattr(model, "optimizer", None) or model
@@ -75,7 +80,7 @@ class BroadcastGlobalVariablesCallback(ModelCallback):
             self.broadcast_done = False
         self._last_optimizer = weakref.ref(optimizer)
 
-    def on_train_begin(self, logs: Any = None) -> None:
+    def on_train_begin(self, logs: dict[str, Any] | None = None) -> None:
         """Broadcast now if the model is built on all ranks, and otherwise once data arrives."""
         self.broadcast_done = self.broadcast_done or global_process_set.is_single()
         if self.broadcast_done:
@@ -88,13 +93,13 @@ class BroadcastGlobalVariablesCallback(ModelCallback):
         else:
             call_before_first_batch(self.model, self._build_and_broadcast)
 
-    def on_train_batch_end(self, batch: int, logs: Any = None) -> None:
+    def on_train_batch_end(self, batch: int, logs: dict[str, Any] | None = None) -> None:
         """Broadcast after the first batch if that was impossible before."""
         if not self.broadcast_done:
             self._broadcast()
             self.broadcast_done = True
 
-    def on_epoch_end(self, epoch: int, logs: Any = None) -> None:
+    def on_epoch_end(self, epoch: int, logs: dict[str, Any] | None = None) -> None:
         """Synchronize the weights of a strategy, or compare them if there is no reduction.
 
         Raises:

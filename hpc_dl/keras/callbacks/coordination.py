@@ -5,6 +5,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
+import keras
 import numpy as np
 
 from hpc_dl.checkpoint.parts.keras_layers import without_layer_state
@@ -41,7 +42,7 @@ class ModelCallback(Callback):
     async_safe = backend.NAME == "jax"
     """On JAX, Keras need not wait for the logs of a step; see `add_coordinator`."""
 
-    def set_model(self, model: Any) -> None:
+    def set_model(self, model: keras.Model) -> None:
         """Prepare the model, before ``fit`` builds its training function."""
         super().set_model(model)
         prepare_model(model)

@@ -192,7 +192,7 @@ class ReportCallback(Callback):
         super().__init__()
         self._done = self._before = 0
 
-    def set_model(self, model: Any) -> None:
+    def set_model(self, model: keras.Model) -> None:
         """Attach the callback to a model; the steps of another model count from zero."""
         if model is not self.model:
             self._done = 0

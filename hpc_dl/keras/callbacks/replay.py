@@ -71,7 +71,7 @@ class DataPosition:
         return {"digests": list(self._digests.items()), "generators": self._generators}
 
     def load(self, state: dict[str, Any] | None) -> None:
-        """Load a record. Without one, the data has been sharded anew."""
+        """Load a record. Without one, the data has been resharded."""
         if state is None:
             self.is_exact = False
         else:

@@ -64,7 +64,7 @@ _abandoned: dict[str, Checkpointer] = {}
 
 
 @dataclass
-class Position:
+class FitPosition:
     """How far one call of ``fit`` has come."""
 
     number: int
@@ -106,7 +106,7 @@ class ResumableFit:
     ):
         self._key, self._model, self._replay = os.path.abspath(directory), model, replay_batches
         number, step = completed_fits.get(self._key, (0, 0))
-        self._start = partial(Position, number, step, arguments.get("initial_epoch", 0), step)
+        self._start = partial(FitPosition, number, step, arguments.get("initial_epoch", 0), step)
         self._position = self._start()
         self._folder = identity.fit_folder(Path(directory), number)
         self._arrays = identity.array_digest(arguments)
@@ -379,7 +379,7 @@ class ResumableFit:
         if stops or not position.batch:
             self._end_replay(is_training=not stops)
 
-    def _restored_position(self, step: int) -> Position:
+    def _restored_position(self, step: int) -> FitPosition:
         """Return the saved position, adjusted to the current length of an epoch.
 
         Raises:
@@ -388,10 +388,10 @@ class ResumableFit:
         """
         now, steps = self._position, self._position.steps
         if "position" in self._saved:
-            saved = Position(**dict(self._saved["position"]), logs=self._saved.get("logs", {}))
+            saved = FitPosition(**dict(self._saved["position"]), logs=self._saved.get("logs", {}))
         elif steps:  # It was saved with `CheckpointCallback(checkpointer, done)`.
             epochs, batch = divmod(step - now.first_epoch * steps, steps)
-            saved = Position(0, 0, now.first_epoch, step, steps, [steps] * epochs, batch)
+            saved = FitPosition(0, 0, now.first_epoch, step, steps, [steps] * epochs, batch)
         else:
             raise CheckpointError(
                 f"the checkpoint in {self._folder} has only a step count; pass steps_per_epoch to "

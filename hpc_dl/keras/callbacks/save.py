@@ -126,11 +126,11 @@ class CheckpointCallback(PreserveRandomState):
 
     def run_fit(
         self,
-        model: Any,
+        model: keras.Model,
         initial_epoch: int,
-        fit: Callable[[], Any],
+        fit: Callable[[], keras.callbacks.History],
         arguments: Mapping[str, Any] | None = None,
-    ) -> Any:
+    ) -> keras.callbacks.History:
         """Run ``fit`` with a checkpointer. ``model.fit`` calls this if `resumes_fit` is set.
 
         Args:
@@ -143,7 +143,7 @@ class CheckpointCallback(PreserveRandomState):
         finally:
             self._fit = None
 
-    def set_model(self, model: Any) -> None:
+    def set_model(self, model: keras.Model) -> None:
         """Prepare the model that will be trained."""
         super().set_model(model)
         prepare_model(model, expects_distributed=False)
@@ -211,7 +211,7 @@ class _StepReporter(Callback):
         self._weights: list[Any] | None = None
         """The weights of a partial fit, before Keras or a callback replaces them at its end."""
 
-    def set_model(self, model: Any) -> None:
+    def set_model(self, model: keras.Model) -> None:
         super().set_model(model)
         self._coordinator = add_coordinator(model)
         self._list = calling_callback_list()

@@ -70,7 +70,7 @@ class LearningRateScheduleCallback(ModelCallback):
         self.first_batch = 0
         """The batches of this epoch that an earlier ``fit`` has run; see ``CheckpointCallback``."""
 
-    def on_train_begin(self, logs: Any = None) -> None:
+    def on_train_begin(self, logs: dict[str, Any] | None = None) -> None:
         """Determine how many batches an epoch has."""
         self.first_batch = 0
         if not self.staircase and (self._counts_steps or not self.steps_per_epoch):
@@ -82,11 +82,11 @@ class LearningRateScheduleCallback(ModelCallback):
                 )
             self.steps_per_epoch, self._counts_steps = int(steps), True
 
-    def on_epoch_begin(self, epoch: int, logs: Any = None) -> None:
+    def on_epoch_begin(self, epoch: int, logs: dict[str, Any] | None = None) -> None:
         """Record the current epoch, on which the multiplier depends."""
         self._epoch = epoch
 
-    def on_train_batch_begin(self, batch: int, logs: Any = None) -> None:
+    def on_train_batch_begin(self, batch: int, logs: dict[str, Any] | None = None) -> None:
         """Update the learning rate; with ``staircase``, only in the first batch of an epoch."""
         if self._epoch < self.start_epoch:
             return

@@ -152,7 +152,7 @@ class GlobalStep:
     def _replicated(self, state: State) -> Iterator[tuple[str, Array]]:
         """Yield the variables that the guard compares."""
         model = self._model
-        if all(distribution.guard for distribution in distributions_of(model)):
+        if all(distribution._options.guard for distribution in distributions_of(model)):
             parts = (model.trainable_variables, model.non_trainable_variables)
             for variables, values in zip((*parts, model.optimizer.variables), state, strict=False):
                 yield from ((v.path, to_host(x)) for v, x in zip(variables, values, strict=True))

@@ -1,13 +1,14 @@
 """Base class and helpers of the compressor suite: declared claims, and multi-rank steps."""
 
 from collections.abc import Callable, Sequence
-from typing import Any, ClassVar, NamedTuple, cast
+from typing import ClassVar, NamedTuple, cast
 
 import numpy as np
 import pytest
 
 from hpc_dl.comm import Communicator
 from hpc_dl.compress import Array, Compressor, Floats, Scheme, Sparsifier, Unit, make
+from hpc_dl.compress.policy import SchemeSpec
 from hpc_dl.compress.scheme import scheme_of
 from hpc_dl.core.arrays import Parameter, plan
 from hpc_dl.sync.bucket_compression import compression_unit
@@ -200,7 +201,7 @@ class Suite:
     """The world sizes to test."""
 
     @pytest.fixture
-    def compression(self) -> Any:
+    def compression(self) -> SchemeSpec:
         """Return the spec string, compressor or scheme to test. Subclasses must override it."""
         pytest.fail(
             f"{type(self).__name__} does not say what to test; define a fixture "
@@ -214,7 +215,7 @@ class Suite:
         return Claims()
 
     @pytest.fixture
-    def scheme(self, compression: Any) -> Scheme:
+    def scheme(self, compression: SchemeSpec) -> Scheme:
         """Return the scheme to test."""
         if isinstance(compression, Compressor | Scheme):
             return scheme_of(compression)

@@ -5,12 +5,15 @@ from typing import Any
 
 import numpy as np
 import pytest
+from numpy.typing import DTypeLike
 
 from hpc_dl.comm import Communicator
 from hpc_dl.comm.protocol import Array
 from hpc_dl.compress import Segment, Unit, only, policy_of
+from hpc_dl.compress.policy import PolicySpec
 from hpc_dl.strategies import Piece, Setting, StepResult, StrategyRunner, make
 from hpc_dl.strategies.base import OptimizerFactory
+from hpc_dl.strategies.registry import StrategySpec
 from hpc_dl.testing import run_threads
 from hpc_dl.world import Group
 
@@ -63,7 +66,7 @@ class LeastSquares:
         seed: int = 0,
         lr: float = 0.1,
         momentum: float = 0.0,
-        dtype: Any = "f8",
+        dtype: DTypeLike = "f8",
         decay: float = 1.0,
     ):
         rng = np.random.default_rng([7, seed])
@@ -136,11 +139,11 @@ def optimizers(recipe: Mapping[str, Any]) -> OptimizerFactory:
 
 
 def train(
-    strategy: Any,
+    strategy: StrategySpec,
     size: int,
     steps: Callable[[int], int],
     *,
-    compression: Any = "none",
+    compression: PolicySpec = "none",
     periods: int = 1,
     **options: Any,
 ) -> list[LeastSquares]:
@@ -167,7 +170,11 @@ def train(
 
 
 def begin(
-    strategy: Any, comm: Communicator, model: LeastSquares, compression: Any, label: str = "test"
+    strategy: StrategySpec,
+    comm: Communicator,
+    model: LeastSquares,
+    compression: PolicySpec,
+    label: str = "test",
 ) -> StrategyRunner:
     """Start a strategy on one rank and return its runner.
 
@@ -187,19 +194,19 @@ class StrategyConformance:
     """The tests that every strategy must pass. List the variants in a ``strategy`` fixture."""
 
     @pytest.fixture(params=["none", "int8", "topk:ratio=0.25"])
-    def compression(self, request: pytest.FixtureRequest) -> Any:
+    def compression(self, request: pytest.FixtureRequest) -> PolicySpec:
         """Return the compression to test with. Override it if the strategy supports fewer."""
         return [only("*", request.param, min_bytes=0, min_ndim=1)]
 
     @pytest.mark.parametrize("size", SIZES)
-    def test_learns(self, strategy: Any, compression: Any, size: int) -> None:
+    def test_learns(self, strategy: StrategySpec, compression: PolicySpec, size: int) -> None:
         """Training at least halves the distance to the target weights."""
         models = train(strategy, size, lambda rank: STEPS, compression=compression, dtype="f4")
         assert models[0].distance() < 0.5 * LeastSquares().distance()
 
     @pytest.mark.parametrize("size", SIZES)
     def test_ranks_end_alike_after_different_numbers_of_steps(
-        self, strategy: Any, compression: Any, size: int
+        self, strategy: StrategySpec, compression: PolicySpec, size: int
     ) -> None:
         """Weights are bitwise identical on all ranks after each ``finish``."""
         models = train(
@@ -209,13 +216,13 @@ class StrategyConformance:
             assert model.flat.tobytes() == models[0].flat.tobytes()
         assert np.isfinite(models[0].flat).all()
 
-    def test_a_rank_without_steps_gets_the_weights(self, strategy: Any) -> None:
+    def test_a_rank_without_steps_gets_the_weights(self, strategy: StrategySpec) -> None:
         """A rank without any batches ends with the weights that the other ranks learned."""
-        models = train(strategy, 3, lambda rank: STEPS * (rank > 0))
+        models = train(strategy, 3, lambda rank: 0 if rank == 0 else STEPS)
         assert models[0].flat.tobytes() == models[1].flat.tobytes()
         assert models[0].distance() < LeastSquares().distance()
 
-    def test_each_step_has_a_result(self, strategy: Any) -> None:
+    def test_each_step_has_a_result(self, strategy: StrategySpec) -> None:
         """Versions never decrease; bytes, staleness and seconds are not negative."""
 
         def on_rank(comm: Communicator) -> list[StepResult]:
@@ -237,7 +244,9 @@ class StrategyConformance:
             for result in results:
                 assert min(result.staleness, result.bytes_sent, result.wait_seconds) >= 0
 
-    def test_a_run_resumes_from_its_state(self, strategy: Any, compression: Any) -> None:
+    def test_a_run_resumes_from_its_state(
+        self, strategy: StrategySpec, compression: PolicySpec
+    ) -> None:
         """A run resumed from saved state ends with bitwise identical weights."""
         if not make(strategy).repeatable:
             pytest.skip(f"{strategy}: two runs need not end with the same weights")

@@ -10,7 +10,7 @@ import pytest
 
 from hpc_dl.core import processes
 from hpc_dl.core.processes import Usage
-from hpc_dl.health.activity import Activity, MainThread, Sample, take_sample
+from hpc_dl.health.activity import Activity, MainThread, UsageSample, take_sample
 
 BUSY, ALLOCATES, WRITES = Usage(cpu=1.0), Usage(cpu=1.0, faults=999), Usage(written=1 << 20)
 
@@ -22,7 +22,7 @@ def works(main=Usage(), threads=Usage(), children=Usage(), ticks=6, **probe) -> 
     for tick in range(ticks):
         own, others, below = (Usage(*(tick * x for x in one)) for one in (main, threads, children))
         seen = MainThread(own.cpu, **probe) if answers else None
-        sample = Sample(own, own.plus(others), below, seen, is_runnable, tick * sleeps)
+        sample = UsageSample(own, own.plus(others), below, seen, is_runnable, tick * sleeps)
         found.append(activity.is_working(sample))
     return found[-1]
 
@@ -76,7 +76,7 @@ def verdicts(bursts: list[float]) -> list[bool]:
     """Return the verdicts on a main thread that wakes up for this many seconds in each tick."""
     totals = list(itertools.accumulate([0.0, *bursts]))
     activity = Activity()
-    samples = (Sample(Usage(), Usage(), Usage(), MainThread(cpu)) for cpu in totals)
+    samples = (UsageSample(Usage(), Usage(), Usage(), MainThread(cpu)) for cpu in totals)
     return [activity.is_working(sample) for sample in samples][1:]
 
 
@@ -111,5 +111,5 @@ def test_serving_the_polls_of_waiting_ranks_is_no_work() -> None:
         sample = take_sample(os.getpid(), None)
         # Leave out this test's own work, and the processes of other tests.
         others = sample.process.plus(sample.main, -1)
-        found.append(activity.is_working(Sample(Usage(), others, Usage(), None)))
+        found.append(activity.is_working(UsageSample(Usage(), others, Usage(), None)))
     assert not any(found)

@@ -7,7 +7,7 @@ import pytest
 from hpc_dl.errors import OptionError
 from hpc_dl.health import frames, links
 from hpc_dl.health.detector import StallDetector
-from hpc_dl.health.diagnosis import NodeReport, RankReport, StackGroup, diagnose, format_stacks
+from hpc_dl.health.diagnosis import NodeReport, RankActivity, StackGroup, diagnose, format_stacks
 from hpc_dl.health.frames import Frame
 from hpc_dl.health.records import FOLDER, HANGS, Hang, append_hang, read_hangs
 from hpc_dl.health.settings import HANG_TIMEOUT, collective_timeout, hang_timeout
@@ -17,7 +17,7 @@ WAITS = ("waiting", "train.py:44", "all_reduce #812", "Float[9]")
 
 def job(others: tuple = WAITS, size: int = 8, **odd: tuple) -> list[NodeReport]:
     """Return the reports of nodes with two ranks each. ``r3=...`` describes rank 3."""
-    ranks = [RankReport(n, n + 10, *odd.get(f"r{n}", others)) for n in range(size)]
+    ranks = [RankActivity(n, n + 10, *odd.get(f"r{n}", others)) for n in range(size)]
     return [NodeReport(f"n{n // 2}", ranks[n : n + 2]) for n in range(0, size, 2)]
 
 

@@ -10,7 +10,7 @@ import pytest
 
 from hpc_dl.core.launcher_env import SAVE_SIGNAL
 from hpc_dl.health import memory, memory_usage
-from hpc_dl.health.memory import MemoryLog, MemoryWatch, NodeMemory, read_memory, read_oom_kill
+from hpc_dl.health.memory import MemoryLog, MemoryWatch, NodeMemoryUsage, read_memory, read_oom_kill
 
 MB = 1 << 20
 RANK, WORKER = 100, 101
@@ -59,11 +59,11 @@ class Node:
         stat = f"{prefix}active_file {cache}\n{prefix}inactive_file {cache}"
         self.write(f"{self._job}/memory.stat", stat)
 
-    def sample(self) -> NodeMemory:
+    def sample(self) -> NodeMemoryUsage:
         self.time += 2
         return self.watch.observe(self)
 
-    def run(self, sizes: Iterable[tuple[int, int]]) -> NodeMemory:
+    def run(self, sizes: Iterable[tuple[int, int]]) -> NodeMemoryUsage:
         for rank, worker in sizes:
             self.use(rank, worker)
             last = self.sample()

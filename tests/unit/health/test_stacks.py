@@ -7,7 +7,7 @@ import pytest
 from hpc_dl.cli.stacks import command
 from hpc_dl.errors import OptionError
 from hpc_dl.health import accounting, probe
-from hpc_dl.health.diagnosis import NodeReport, RankReport, format_stacks
+from hpc_dl.health.diagnosis import NodeReport, RankActivity, format_stacks
 from hpc_dl.health.records import COORDINATOR, FOLDER, Hang, append_hang
 from hpc_dl.health.stacks import parse_faulthandler
 
@@ -37,5 +37,5 @@ def test_the_monitoring_threads_are_hidden() -> None:
 
 
 def test_a_rank_that_may_be_blocked_is_not_called_running() -> None:
-    text = format_stacks("", [NodeReport("a", [RankReport(1, 1, "running", "data.py:19")])])
+    text = format_stacks("", [NodeReport("a", [RankActivity(1, 1, "running", "data.py:19")])])
     assert "rank 1 on a: outside collectives at data.py:19" in text

@@ -69,7 +69,7 @@ def test_the_flight_recorder_is_not_read_before_a_group_exists(
     c10d = SimpleNamespace(_world=SimpleNamespace(pg_map={}))
     monkeypatch.setitem(sys.modules, "torch._C._distributed_c10d", core)
     monkeypatch.setitem(sys.modules, "torch.distributed.distributed_c10d", c10d)
-    monkeypatch.setitem(sys.modules, "hpc_dl.comm.stall", SimpleNamespace(collectives=0))
+    monkeypatch.setattr(collectives.observed, "collectives", 0)
     assert collectives.count() == 0
     c10d._world.pg_map["group"] = "gloo"
     assert collectives.count() == 5

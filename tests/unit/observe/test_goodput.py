@@ -16,16 +16,16 @@ from hpc_dl.core.peak_flops import PEAK_TFLOPS, peak_flops, peak_of
 from hpc_dl.core.step_clock import REDUCTION, REPORT, StepClock, set_flops
 from hpc_dl.errors import OptionError
 from hpc_dl.health import accounting, instrumentation
-from hpc_dl.health.goodput import CATEGORIES, Allocation, Goodput, divide
+from hpc_dl.health.goodput import CATEGORIES, AllocatedPeriod, Goodput, divide
 from hpc_dl.health.ledger import (
     MAX_INTERVALS,
-    Interval,
     Ledger,
+    LedgerInterval,
     append_interval,
     encode,
     read_ledgers,
 )
-from hpc_dl.health.memory import MEMORY, NodeMemory
+from hpc_dl.health.memory import MEMORY, NodeMemoryUsage
 
 #: The Unix time at which the runs of these tests begin.
 T = 1_700_000_000.0
@@ -34,11 +34,11 @@ ODD = "<script>[/red]"
 
 def ledger(rank: int, began: float, first: float, end: float, **fields: Any) -> Ledger:
     """Return the ledger of a rank that takes one step per second, with times relative to `T`."""
-    phases = {name: fields.pop(name) for name in Interval._fields if name in fields}
+    phases = {name: fields.pop(name) for name in LedgerInterval._fields if name in fields}
     for name, default in (("sizes", [(first, 2)]), ("saves", []), ("restores", [])):
         fields[name] = [(T + at, value) for at, value in fields.get(name, default)]
     fields = {"ranks_per_node": 2, "last_step": T + end, "host": "n1", **fields}
-    intervals = [Interval(T + end, steps=end - first, **phases)]
+    intervals = [LedgerInterval(T + end, steps=end - first, **phases)]
     return Ledger(
         rank, began=T + began, time=T + end, first_step=T + first, intervals=intervals, **fields
     )
@@ -53,8 +53,8 @@ def seconds(goodput: Goodput | None) -> dict[str, float]:
     return {name: value for name, value in found.items() if value}
 
 
-def whole(end: float, nodes: int = 1, reserved: bool = True) -> list[Allocation]:
-    return [Allocation(T, T + end, nodes, reserved)]
+def whole(end: float, nodes: int = 1, reserved: bool = True) -> list[AllocatedPeriod]:
+    return [AllocatedPeriod(T, T + end, nodes, reserved)]
 
 
 def write(run: Path, *ledgers: Ledger) -> Path:
@@ -156,7 +156,10 @@ def test_the_categories_of_any_ledgers_add_up_to_the_allocation() -> None:
     for _ in range(100):
         ranks = []
         for rank in (0, 1, 0, 1):
-            first, phases = draw(1, 500), {name: draw(0, 200) for name in Interval._fields[1:5]}
+            first, phases = (
+                draw(1, 500),
+                {name: draw(0, 200) for name in LedgerInterval._fields[1:5]},
+            )
             ranks.append(ledger(rank, first - 1, first, first + draw(1, 500), **phases))
         goodput = divide(whole(1000, 3), ranks, [(T + draw(0, 500), T + draw(500, 600))])
         assert goodput.node_hours == pytest.approx(3000 / 3600)
@@ -180,10 +183,10 @@ def test_throughput_and_mfu_exclude_start_up_and_say_what_is_missing() -> None:
 
 
 def test_a_long_run_keeps_a_small_ledger_that_still_places_a_long_wait() -> None:
-    intervals: list[Interval] = []
+    intervals: list[LedgerInterval] = []
     for second in range(1, 1001):  # A wait from 400 s to 500 s is counted only when it ends.
         steps, waiting = 10 * (not 400 < second <= 500), 100.0 * (second == 500)
-        append_interval(intervals, T, Interval(T + second, steps / 100, 0, waiting, 0, steps))
+        append_interval(intervals, T, LedgerInterval(T + second, steps / 100, 0, waiting, 0, steps))
     long = Ledger(0, "n1", T, T + 1000, first_step=T, intervals=intervals)
     assert len(intervals) == MAX_INTERVALS
     assert len(encode(long)) < 10_000
@@ -341,7 +344,7 @@ def test_the_commands_show_a_hung_script_that_reports_nothing(tmp_path: Path) ->
     rank = ledger(0, now - 100, now - 90, now, launched=T + now - 100, host=ODD, flops=3e13)
     run = write(tmp_path / "run", rank._replace(peak_flops=1e12))
     hang(run, "stalled", T + now - 30, T + now - 20)
-    node = NodeMemory(ODD, 7 * 10**9, 8 * 10**9, 7 * 10**9, "cgroup", device_total=80 * 10**9)
+    node = NodeMemoryUsage(ODD, 7 * 10**9, 8 * 10**9, 7 * 10**9, "cgroup", device_total=80 * 10**9)
     (run / MEMORY).write_text(json.dumps([node._replace(warning=f"{ODD} is growing")._asdict()]))
     status, top, report = hpc_dl("status", run), hpc_dl("top", run, "--once"), hpc_dl("report", run)
     page = (run / "report.html").read_text()
