@@ -19,29 +19,15 @@ pytestmark = pytest.mark.system
 
 ROOT = Path(__file__).parents[2]
 
-#: Package -> folder, where these differ from hpc_dl.NAME -> hpc_dl/NAME.
-MAPPED = {"hpc_dl.jobs": "jobs", "hpc_dl.slurm": "slurm"}
-
-
-def declared(section: str, key: str) -> list[str]:
-    parser = configparser.ConfigParser()
-    parser.read(ROOT / "setup.cfg")
-    return parser[section][key].split()
-
-
-def test_every_package_is_declared() -> None:
-    found = [path.parent.relative_to(ROOT) for path in ROOT.glob("hpc_dl/**/__init__.py")]
-    found += ["hpc_dl" / path.parent.relative_to(ROOT) for path in ROOT.glob("jobs/*/__init__.py")]
-    assert declared("options", "packages") == sorted(
-        {*(".".join(path.parts) for path in found), *MAPPED}
-    )
+#: The package that each folder of the source tree is installed as.
+FOLDERS = {"hpc_dl": "hpc_dl", "jobs": "hpc_dl/jobs", "slurm": "hpc_dl/slurm"}
 
 
 @pytest.fixture(scope="module")
 def source(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Copy what a distribution is made of into a folder with a space."""
     copy = tmp_path_factory.mktemp("a source")
-    for name in ("hpc_dl", "jobs", "slurm"):
+    for name in FOLDERS:
         ignore = shutil.ignore_patterns("__pycache__")
         shutil.copytree(ROOT / name, copy / name, symlinks=True, ignore=ignore)
     for name in ("setup.cfg", "pyproject.toml", "README.md", "LICENSE"):
@@ -84,12 +70,11 @@ def run(site: Path, folder: Path, *arguments: str) -> "subprocess.CompletedProce
     )
 
 
-def test_the_wheel_holds_every_file(installed: Path) -> None:
-    for package in declared("options", "packages"):
-        folder = ROOT / MAPPED.get(package, package.replace(".", "/"))
-        for path in folder.rglob("*"):
+def test_the_wheel_holds_every_file(source: Path, installed: Path) -> None:
+    for folder, package in FOLDERS.items():
+        for path in (source / folder).rglob("*"):
             if path.is_file() and "__pycache__" not in path.parts:
-                inside = installed / package.replace(".", "/") / path.relative_to(folder)
+                inside = installed / package / path.relative_to(source / folder)
                 assert inside.is_file(), f"{inside.relative_to(installed)} is not in the wheel"
 
 
@@ -162,6 +147,8 @@ def test_jobs_are_found_in_an_editable_installation(
         "own = lambda finder: 'Editable' in getattr(finder, '__name__', ''); "
         "sys.meta_path[:] = [finder for finder in sys.meta_path if not own(finder)]; "
         f"site.addsitedir({str(site)!r}); "
+        # A folder without __init__.py would add a hook for namespace packages to every process.
+        "assert not any('__editable__.hpc_dl' in entry for entry in sys.path), sys.path; "
         "import hpc_dl.jobs.digits, hpc_dl.slurm; "
         "print(hpc_dl.jobs.__file__); print(hpc_dl.slurm.__file__)"
     )

@@ -1,0 +1,1 @@
+"""Patches of Horovod's source. This package contains no code."""

@@ -1,0 +1,1 @@
+"""Settings for each fabric and GPU vendor. This package contains no code."""

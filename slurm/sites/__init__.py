@@ -1,0 +1,1 @@
+"""Profiles of known sites. This package contains no code."""
