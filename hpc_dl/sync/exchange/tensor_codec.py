@@ -101,7 +101,7 @@ class ResidentTensorCodecExchange(TensorCodecExchange, ResidentExchange):
 
 
 def _as_tensor(x: Any) -> torch.Tensor:
-    return x if isinstance(x, torch.Tensor) else cast(torch.Tensor, torch_view(x))
+    return x if isinstance(x, torch.Tensor) else torch_view(x)
 
 
 def _view(flat: torch.Tensor, segment: Segment) -> torch.Tensor:

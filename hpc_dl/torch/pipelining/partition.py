@@ -284,11 +284,12 @@ def measure(
             log.warning("pipeline: %r could not be measured by itself (%s)", call.layer, error)
             measured[key] = None
     everything = {key: cost for part in allgather_object(measured) for key, cost in part.items()}
-    if None in everything.values():
+    costs = {key: cost for key, cost in everything.items() if cost is not None}
+    if len(costs) < len(everything):
         log.warning("pipeline: stages are balanced by the number of their parameters")
         sizes = [sum(p.numel() for p in layers[call.layer].parameters()) for call in trace.calls]
         return [Cost(float(size), size, 0) for size in sizes]
-    return [everything[key] for key in keys]
+    return [costs[key] for key in keys]
 
 
 def _describe(layer: torch.nn.Module, call: LayerCall) -> str:
