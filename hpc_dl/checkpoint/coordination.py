@@ -129,7 +129,8 @@ class Ranks(ABC):
 
     def multicast(self, text: str, is_wanted: bool) -> str:
         """Return rank 0's ``text`` on the ranks that want it, and "" on the others."""
-        replies = self.fetch([(0,)] * is_wanted, lambda _: np.frombuffer(text.encode(), np.uint8))
+        requests = [(0,)] if is_wanted else []
+        replies = self.fetch(requests, lambda _: np.frombuffer(text.encode(), np.uint8))
         return replies[0,].tobytes().decode() if is_wanted else ""
 
     def sum_in_place(self, flat: Array) -> None:
@@ -138,7 +139,7 @@ class Ranks(ABC):
             self.comm.allreduce(flat, Op.SUM)
 
     def run_on_all_ranks(
-        self, what: str, call: Callable[[], Any], merge: Callable[[list[Any]], Any] = list
+        self, what: str, call: Callable[[], Any], merge: Callable[[list[Any]], Any] = _unchanged
     ) -> Any:
         """Make ``call`` on every rank, ``merge`` the results on rank 0, and return that everywhere.
 
@@ -440,6 +441,8 @@ def _combine_outcomes(combine: Combine, first: Any, second: Any) -> dict[str, An
 
 def _error_message(what: str, failure: dict[str, Any], size: int) -> str:
     failed = failure.get("ranks", [])
-    shown = ", ".join(map(str, failed[:_RANKS_SHOWN])) + ", ..." * (len(failed) > _RANKS_SHOWN)
+    shown = ", ".join(map(str, failed[:_RANKS_SHOWN]))
+    if len(failed) > _RANKS_SHOWN:
+        shown += ", ..."
     where = f" on rank{'s' if len(failed) > 1 else ''} {shown} of {size}"
     return f"{what} failed{where if failed and size > 1 else ''}: {failure['error']}"

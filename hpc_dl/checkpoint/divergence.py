@@ -338,6 +338,10 @@ class ParameterHealth(IntEnum):
     NEWLY_DIVERGED = 2
 
 
+def _no_objects() -> tuple[()]:
+    return ()
+
+
 class DivergenceMonitor:
     """Watches the parameters, buffers, losses and local gradients of one rank.
 
@@ -364,8 +368,8 @@ class DivergenceMonitor:
         group: Group,
         folders: Iterable[Path] = (),
         policy: DivergencePolicy | None = None,
-        models: Callable[[], Iterable[Any]] = tuple,
-        buffers: Callable[[], Iterable[BufferSlot]] = tuple,
+        models: Callable[[], Iterable[Any]] = _no_objects,
+        buffers: Callable[[], Iterable[BufferSlot]] = _no_objects,
         sync: Callable[[], None] | None = None,
     ):
         self._sync = sync

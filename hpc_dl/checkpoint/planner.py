@@ -127,14 +127,14 @@ class Planner:
         state: Callable[[], Flat],
         digest: Callable[[Any], str],
         ranks: Ranks,
-        begin: Callable[[], str],
+        begin: Callable[[], str] | None,
     ) -> tuple[WriteAssignment, TensorDivision | None, str]:
         """Divide the work of one save. Collective: every rank must call it.
 
         Args:
             state: Returns this rank's state. If it raises an error, all ranks fail.
             digest: Hashes the bits, dtype and shape of a tensor.
-            begin: Called last, on rank 0.
+            begin: Called last, on rank 0, unless it is None.
 
         Returns:
             What this rank writes; on rank 0, what all write; and the result of ``begin``.
@@ -199,7 +199,7 @@ class Planner:
             union = union_of(found[1], plan.equal | plan.sharded) if senders else None
             divided = self._job.divided(set(different))
             divisions.append(TensorDivision(self._job.equal, divided, union, found[2]))
-            return different, begin()
+            return different, "" if begin is None else begin()
 
         different, begun = ranks.run_and_reduce("planning the save", check, _merge_checks, finish)
         return plan.assignment(flat, set(different)), next(iter(divisions), None), begun

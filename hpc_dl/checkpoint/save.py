@@ -195,10 +195,10 @@ class RankShare(NamedTuple):
 def divide_state(
     state: Callable[[], Flat],
     ranks: Ranks,
-    begin: Callable[[], str] = str,
+    begin: Callable[[], str] | None = None,
     planner: Planner | None = None,
 ) -> tuple[RankShare, str]:
-    """Return what this rank writes, and the result of ``begin``; see `Planner.plan`."""
+    """Return what this rank writes, and the result of ``begin`` or ""; see `Planner.plan`."""
     assignment, division, begun = (planner or Planner()).plan(state, digest, ranks, begin)
     return RankShare(state(), assignment, division), begun
 

@@ -21,6 +21,7 @@ from hpc_dl.checkpoint.parts.base import (
     StateDictPart,
     entries_of_all,
     leaves_of,
+    named_parameters_of,
     reads_parts,
     replicated_objects,
     state_for_new_rank,
@@ -61,7 +62,7 @@ class TrackedObjects:
     def named_parameters(self) -> Iterator[tuple[str, Any]]:
         """Yield the parameters of all objects that have any, prefixed with the object's name."""
         for prefix, part in self._leaves:
-            for name, parameter in getattr(part, "named_parameters", tuple)():
+            for name, parameter in named_parameters_of(part):
                 yield f"{prefix}/{name}", parameter
 
     def modules(self) -> dict[str, Part]:

@@ -17,7 +17,7 @@ import numpy as np
 import torch
 
 from hpc_dl.checkpoint.coordination import job_group
-from hpc_dl.checkpoint.export.pickle_parser import Name, Record, parse
+from hpc_dl.checkpoint.export.pickle_parser import InertObject, Name, parse
 from hpc_dl.checkpoint.format.files import disk_error
 from hpc_dl.checkpoint.format.layouts import TensorComponents
 from hpc_dl.checkpoint.format.reader import Box, CheckpointFiles, FileRange, TensorInFiles, restored
@@ -69,7 +69,7 @@ def _read_saved(data: io.BytesIO) -> Any:
                 return type(x)(map(build, x))
             if isinstance(x, Name):
                 return _DTYPES[x.name]
-            if not isinstance(x, Record):
+            if not isinstance(x, InertObject):
                 return x
             if x.name == "_rebuild_parameter":
                 return build(x.arguments[0])

@@ -1,7 +1,7 @@
 """Parse the pickle format as data, without unpickling it.
 
 Nothing that a file names is imported or called. A name becomes a `Name`, and an object becomes a
-`Record` of its name, arguments and state.
+`InertObject` of its name, arguments and state.
 """
 
 import pickletools
@@ -14,7 +14,7 @@ _LITERALS = {
 }
 _CONSTANTS = {"NEWTRUE": True, "NEWFALSE": False, "EMPTY_TUPLE": ()}
 _TUPLES = {"TUPLE1": 1, "TUPLE2": 2, "TUPLE3": 3}
-#: The name of the `Record` that stands for a persistent ID.
+#: The name of the `InertObject` that stands for a persistent ID.
 PERSISTENT = "persistent"
 
 
@@ -25,7 +25,7 @@ class Name(NamedTuple):
     name: str
 
 
-class Record:
+class InertObject:
     """An inert description of an object."""
 
     def __init__(self, name: str, arguments: tuple[Any, ...]):
@@ -86,10 +86,10 @@ def _parse(data: bytes, allowed: Container[Name]) -> Any:
             stack.append(_describe(*_pop(stack, 2)))
         elif op == "BUILD":
             state = stack.pop()
-            if isinstance(stack[-1], Record):
+            if isinstance(stack[-1], InertObject):
                 stack[-1].state = state
         elif op == "BINPERSID":
-            stack.append(Record(PERSISTENT, stack.pop()))
+            stack.append(InertObject(PERSISTENT, stack.pop()))
         elif op not in ("PROTO", "FRAME", "STOP"):
             raise ValueError(f"it has the opcode {op}, which is not allowed")
     return stack[-1]
@@ -113,4 +113,4 @@ def _describe(name: Name, arguments: tuple[Any, ...]) -> Any:
         return tuple(*arguments)
     if name == ("collections", "OrderedDict"):
         return dict(*arguments)
-    return Record(name.name, arguments)
+    return InertObject(name.name, arguments)

@@ -57,6 +57,10 @@ class WantedBox(NamedTuple):
         return *self.tensor.key, self.offsets, self.shape
 
 
+def _do_nothing() -> None:
+    pass
+
+
 class PendingRead(NamedTuple):
     """Fill the flat ``target`` from element ``first`` of an entry in a file, then call ``then``."""
 
@@ -64,7 +68,7 @@ class PendingRead(NamedTuple):
     name: str
     first: int
     target: Array
-    then: Callable[[], object] = tuple
+    then: Callable[[], object] = _do_nothing
 
 
 class CheckpointFiles:
@@ -277,7 +281,8 @@ class TensorInFiles(StoredTensor):
             middle = target.shape[axis] // 2
             low, high = np.split(target, [middle], axis)
             yield from self._plan_box(box, start, low)
-            after = [at + middle * (number == axis) for number, at in enumerate(start)]
+            after = list(start)
+            after[axis] += middle
             yield from self._plan_box(box, after, high)
 
 

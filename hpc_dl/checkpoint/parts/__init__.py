@@ -22,7 +22,7 @@ from typing import Any
 from hpc_dl.checkpoint.parts.base import NamedParts, Part, PerRank, StateDictPart
 from hpc_dl.checkpoint.parts.generators import GeneratorPart, ProcessGenerators, savable_generator
 from hpc_dl.checkpoint.parts.values import (
-    Entry,
+    ContainerEntry,
     MixedDict,
     Values,
     is_mutable,
@@ -101,7 +101,7 @@ def _combined(name: str, things: Any) -> Part:
     prefix = f"{name}/" if name else ""
     can_assign = bool(name) and isinstance(things, dict | list)
     parts: dict[str, Part] = {
-        str(key): Entry(f"{prefix}{key}", things, key)
+        str(key): ContainerEntry(f"{prefix}{key}", things, key)
         if can_assign and is_plain(thing)
         else part_of(f"{prefix}{key}", thing)
         for key, thing in (things.items() if isinstance(things, Mapping) else enumerate(things))

@@ -99,8 +99,7 @@ class StateDictPart(LibraryPart):
 
     def named_parameters(self) -> Iterable[tuple[str, Any]]:
         """Return the object's parameters, if it has a method of this name."""
-        named: Iterable[tuple[str, Any]] = getattr(self.thing, "named_parameters", tuple)()
-        return named
+        return named_parameters_of(self.thing)
 
     def load(self, state: Any) -> None:
         """Pass the state to ``load_state_dict``, which may keep it.
@@ -183,7 +182,8 @@ class NamedParts:
     def constant_tensors(self) -> Iterator[Any]:
         """Yield the tensors that are known to change only in steps of all ranks."""
         for part in self.parts.values():
-            yield from getattr(part, "constant_tensors", tuple)()
+            if hasattr(part, "constant_tensors"):
+                yield from part.constant_tensors()
 
     def _in_load_order(self) -> list[tuple[str, Part]]:
         return sorted(
@@ -208,7 +208,14 @@ def boxes_to_load(part: Part, state: Any) -> Iterable[WantedBox]:
 
 def replicated_objects(part: Part) -> list[Any]:
     """Return the objects whose state is sharded with replicas for fault tolerance."""
-    return [x for _, leaf in leaves_of(part) for x in getattr(leaf, "replicated", list)()]
+    return [
+        x for _, leaf in leaves_of(part) if hasattr(leaf, "replicated") for x in leaf.replicated()
+    ]
+
+
+def named_parameters_of(thing: object) -> Iterable[tuple[str, Any]]:
+    """Return the result of ``named_parameters``, or nothing if the object lacks that method."""
+    return thing.named_parameters() if hasattr(thing, "named_parameters") else ()
 
 
 def state_for_new_rank(part: Part) -> Any:

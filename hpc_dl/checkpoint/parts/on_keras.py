@@ -459,7 +459,8 @@ def trainable_variables(model: Any) -> list[Any]:
 
 def _has_variables(model: Any) -> bool:
     try:
-        getattr(model, "_assert_weights_created", bool)()
+        if hasattr(model, "_assert_weights_created"):
+            model._assert_weights_created()
     except ValueError:  # Keras 2 refuses to list the variables of some unbuilt models.
         return False
     return True

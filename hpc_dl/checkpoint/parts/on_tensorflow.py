@@ -23,6 +23,7 @@ from hpc_dl.checkpoint.parts.base import (
     PerRank,
     entries_of_all,
     leaves_of,
+    named_parameters_of,
 )
 from hpc_dl.checkpoint.parts.generators import GeneratorPart, KerasSeedGenerator, savable_generator
 from hpc_dl.errors import CheckpointError
@@ -71,7 +72,7 @@ class TapePart(LibraryPart):
         return {
             f"{path}/{number}": variable
             for path, part in self.others.items()
-            for number, (_, variable) in enumerate(getattr(part, "named_parameters", tuple)())
+            for number, (_, variable) in enumerate(named_parameters_of(part))
         }
 
     def state(self) -> dict[str, Any]:

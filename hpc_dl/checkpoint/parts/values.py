@@ -110,7 +110,7 @@ class Values(LibraryPart):
         return state[VALUES]
 
 
-class Entry(Values):
+class ContainerEntry(Values):
     """A plain value in a dict or a list that also holds objects such as models."""
 
     def __init__(self, name: str, container: Any, key: Any):
@@ -139,7 +139,7 @@ class MixedDict(NamedParts):
         for key, saved in state.items():
             if key not in self.parts and isinstance(saved, Mapping) and VALUES in saved:
                 self._container[key] = None
-                self.parts[key] = Entry(f"{self.name}/{key}", self._container, key)
+                self.parts[key] = ContainerEntry(f"{self.name}/{key}", self._container, key)
         super().load(state)
 
 
@@ -171,7 +171,10 @@ def _updated(own: Any, saved: Any, written: _Written) -> Any:
         if in_place and isinstance(own, kind) and isinstance(new, kind):
             target: Any = own
             target.clear()
-            (target.update if kind in (dict, set) else target.extend)(new)
+            if kind in (dict, set):
+                target.update(new)
+            else:
+                target.extend(new)
             return own
     return new
 

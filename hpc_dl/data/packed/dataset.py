@@ -51,7 +51,7 @@ class PackedDataset:
         split: str = "train",
         *,
         columns: Sequence[str] | None = None,
-        transform: Callable[[dict[str, Any]], Any] | None = None,
+        transform: Callable[[dict[str, Any]], object] | None = None,
         raw: Collection[str] = (),
         verify: bool = False,
     ):

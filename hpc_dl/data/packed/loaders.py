@@ -1,7 +1,7 @@
 """Data loaders for a packed dataset: framework-independent, for tf.data, and for Keras."""
 
 from collections.abc import Iterator
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -9,6 +9,10 @@ from hpc_dl.data.batches import prefetched
 from hpc_dl.data.packed.dataset import PackedDataset
 from hpc_dl.data.sampling.sampler import ShardedSampler
 from hpc_dl.errors import OptionError
+
+if TYPE_CHECKING:
+    import keras
+    import tensorflow as tf
 
 
 class PackedLoader:
@@ -34,7 +38,7 @@ class PackedLoader:
         return prefetched(self.data.batch, self.sampler.batches, 2 * self.workers, self.workers)
 
 
-def tf_dataset(data: PackedDataset, sampler: ShardedSampler, workers: int = 2) -> Any:
+def tf_dataset(data: PackedDataset, sampler: ShardedSampler, workers: int = 2) -> "tf.data.Dataset":
     """Return a ``tf.data.Dataset`` with the batches of a `PackedLoader`.
 
     Types and shapes are inferred from the first sample. Text and bytes become string tensors.
@@ -54,7 +58,9 @@ def tf_dataset(data: PackedDataset, sampler: ShardedSampler, workers: int = 2) -
     return tf.data.Dataset.from_generator(lambda: map(_arrays, loader), output_signature=signature)
 
 
-def keras_dataset(data: PackedDataset, sampler: ShardedSampler, workers: int = 2) -> Any:
+def keras_dataset(
+    data: PackedDataset, sampler: ShardedSampler, workers: int = 2
+) -> "keras.utils.PyDataset":
     """Return a ``keras.utils.PyDataset`` with the batches of a `PackedLoader`.
 
     Pass it to ``fit`` with ``shuffle=False``. The transform of ``data`` must return ``(inputs,

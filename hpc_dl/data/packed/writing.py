@@ -4,7 +4,6 @@ import os
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import chain, islice
 from pathlib import Path
-from typing import Any
 
 import xxhash
 
@@ -70,7 +69,7 @@ def write_packed(
     columns: Sequence[Column],
     splits: Mapping[str, Iterable[Sample]],
     shard_samples: int = 10_000,
-    details: Mapping[str, Any] | None = None,
+    details: Mapping[str, object] | None = None,
 ) -> DatasetManifest:
     """Write samples as a packed dataset, in the given order and in the calling process.
 

@@ -371,7 +371,8 @@ def report_losses(image: "Image.Image", content: bytes, where: str, mask: bool, 
         leave_out("page", where, f"only the first page is decoded{remedy_for_pages}", pages - 1)
     deep_gray = image.mode in ("I", "F") or image.mode.startswith("I;16")
     if deep_gray and not mask and not raw:
-        each = " by a factor that depends on each image's maximum" * (image.mode in ("I", "F"))
+        is_unbounded = image.mode in ("I", "F")
+        each = " by a factor that depends on each image's maximum" if is_unbounded else ""
         leave_out("original", where, f"its values are scaled to 8 bits{each}{remedy}")
     elif not deep_gray and _bits(image, content) > 8:
         remedy = remedy if image.format == "TIFF" else ""

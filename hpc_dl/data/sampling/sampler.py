@@ -289,7 +289,10 @@ class ShardedSampler:
         if self._budget is not None:
             return [step.samples for step in islice(self._dealt().steps(consumed), steps)]
         whole, last = divmod(min(steps * per_step, self._shared(consumed)), per_step)
-        return [per_step] * whole + [last] * (last > 0)
+        sizes = [per_step] * whole
+        if last:
+            sizes.append(last)
+        return sizes
 
     def _shared(self, consumed: int = 0) -> int:
         """Return how many samples remain to be distributed after ``consumed``."""

@@ -93,7 +93,8 @@ class ExampleSequences:
         """Pack the ``chosen`` examples, or else give each its own sequence."""
         self.classes, self.length, self.examples = tokenizer.size, length, len(chosen)
         self._source, self._end, self._packs = examples, tokenizer.end, packs
-        self._order, sizes = chosen.copy(), [1] * (0 if packs else len(chosen))
+        self._order = chosen.copy()
+        sizes = [] if packs else [1] * len(chosen)
         lengths = np.diff(examples.ends[:, 0], prepend=0)
         for begin in range(0, len(chosen) if packs else 0, GROUP):
             group = chosen[begin : begin + GROUP]

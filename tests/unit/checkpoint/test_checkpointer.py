@@ -244,6 +244,17 @@ def test_synchronised_steps_may_be_called_meetings(tmp_path: Path) -> None:
     assert steps_in(tmp_path) == [12]
 
 
+def test_the_released_attributes_can_be_read_and_assigned(tmp_path: Path) -> None:
+    switches = ("can_rewind", "saves_start", "holds_saves", "keeps_ranks", "stopping", "unfinished")
+    with Checkpointer(tmp_path) as checkpoint:
+        assert not any(getattr(checkpoint, name) for name in switches)
+        for name in (*switches, "policy", "monitor", "skip_list"):
+            before, other = getattr(checkpoint, name), object()
+            setattr(checkpoint, name, other)
+            assert getattr(checkpoint, name) is other
+            setattr(checkpoint, name, before)
+
+
 def test_a_folder_that_cannot_be_opened_again_is_tried_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

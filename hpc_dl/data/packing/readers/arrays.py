@@ -631,7 +631,7 @@ _BLOCK, _LARGEST_BLOCK = 1 << 24, 1 << 28
 _RAGGED_ROWS, _OBJECT = 256, 64
 
 
-class Selection(NamedTuple):
+class ColumnSource(NamedTuple):
     """Where the values of a column are."""
 
     path: str
@@ -641,13 +641,18 @@ class Selection(NamedTuple):
     scalar: bool
     """Whether each sample has a single value, which becomes a Python object."""
 
+    def __repr__(self) -> str:
+        # Packed datasets store checksums of this text, which has the name of the released class.
+        fields = ", ".join(f"{name}={value!r}" for name, value in self._asdict().items())
+        return f"Selection({fields})"
+
 
 class ArrayRows(NamedTuple):
     """Reads a range of rows from the arrays of a group."""
 
     path: str
     format: str
-    columns: Mapping[str, Selection]
+    columns: Mapping[str, ColumnSource]
     constants: Mapping[str, str]
     rows: range | None
     """Its step is the number of rows that are read at once. None: the arrays are one sample."""
@@ -680,7 +685,7 @@ class ArrayRows(NamedTuple):
                     yield Row(self.path, number + 1, {**self.constants, **row}, done)
 
 
-def _values(block: NDArray[Any], selection: Selection) -> Sequence[Any] | NDArray[Any]:
+def _values(block: NDArray[Any], selection: ColumnSource) -> Sequence[Any] | NDArray[Any]:
     block = block if selection.field is None else block[selection.field]
     block = block.reshape(len(block)) if selection.scalar else block
     if block.dtype.kind in "SUOT":
@@ -782,7 +787,7 @@ class _Columns:
 
     def add(
         self, group: SampleArrays, arrays: Mapping[str, Stored]
-    ) -> tuple[dict[str, Selection], int]:
+    ) -> tuple[dict[str, ColumnSource], int]:
         """Add the columns of a group. Returns where they are, and the size of a sample."""
         selections, size = {}, 0
         for variable, stored in arrays.items():
@@ -796,7 +801,7 @@ class _Columns:
                 supervised = name in ("y", "Y") and stored.dimension is None and len(arrays) > 1
                 self._merge(name, own._replace(label=supervised), stored)
                 scalar = not shape and own.type != "array"
-                selections[name] = Selection(stored.path, stored.key, field, scalar)
+                selections[name] = ColumnSource(stored.path, stored.key, field, scalar)
                 if not self._options.column or name in self._types:
                     size += max(_OBJECT, math.prod(shape) * dtype.base.itemsize)
         return selections, max(1, size)
@@ -832,7 +837,7 @@ def read_arrays(files: Sequence[str], options: PackOptions) -> Table:
         classes = {}
     taken = any(name.lower() in (*LABEL_NAMES, "y") for group in groups for name in group.columns)
     folder = "folder" if taken else "label"
-    present: list[Mapping[str, Selection]] = []
+    present: list[Mapping[str, ColumnSource]] = []
     for count, group in enumerate(groups):
         arrays = group.columns if whole else _aligned(group, options)
         selections, size = columns.add(group, arrays)

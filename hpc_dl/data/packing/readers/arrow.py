@@ -36,7 +36,7 @@ def batch_rows(rows: int, size: int) -> int:
     return max(1, min(_BATCH_ROWS, _BATCH_BYTES * rows // max(1, size)))
 
 
-class Schema:
+class MergedColumns:
     """The merged columns of several files."""
 
     def __init__(self) -> None:
@@ -362,7 +362,7 @@ def read_arrow(files: Sequence[str], options: PackOptions) -> Table:
         DataError: A file is corrupt, its rows are too large, or the files' columns differ.
         MissingComponentError: pyarrow is not installed.
     """
-    schema, chunks, splits = Schema(), [], _saved_files(files)
+    schema, chunks, splits = MergedColumns(), [], _saved_files(files)
     for path, split in splits.items():
         first = before = rows = size = 0
         ranges = []

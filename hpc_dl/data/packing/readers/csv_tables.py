@@ -193,13 +193,18 @@ class CsvLayout(NamedTuple):
     """Empty for a column without a name."""
 
 
-class Position(NamedTuple):
+class RecordBoundary(NamedTuple):
     """A record boundary."""
 
     offset: int
     """In bytes, after decompression."""
     line: int
     """The number of lines before it."""
+
+    def __repr__(self) -> str:
+        # Packed datasets store checksums of this text, which has the name of the released class.
+        fields = ", ".join(f"{name}={value!r}" for name, value in self._asdict().items())
+        return f"Position({fields})"
 
 
 class CsvRecord(NamedTuple):
@@ -208,7 +213,7 @@ class CsvRecord(NamedTuple):
     cells: list[str]
     line: int
     """Its first line, counted from 1."""
-    end: Position
+    end: RecordBoundary
     stored: int
     """The approximate position in the compressed file; ``end.offset`` without compression."""
 
@@ -218,7 +223,7 @@ class QuotingError(DataError):
 
 
 def read_records(
-    layout: CsvLayout, start: Position, options: PackOptions
+    layout: CsvLayout, start: RecordBoundary, options: PackOptions
 ) -> Generator[CsvRecord, None, None]:
     """Yield the records from ``start`` to the end of the file, without blank ones.
 
@@ -266,7 +271,7 @@ def read_records(
                 for cells in reader:
                     if any(map(str.strip, cells)):
                         stored = offset if plain else position()
-                        yield CsvRecord(cells, first, Position(offset, line), stored)
+                        yield CsvRecord(cells, first, RecordBoundary(offset, line), stored)
                     first, size = line + 1, 0
             except csv.Error as error:
                 raise QuotingError(
@@ -282,7 +287,7 @@ def read_records(
 
 def detect_layout(
     path: str, options: PackOptions, quoted: bool = True
-) -> tuple[CsvLayout, Position]:
+) -> tuple[CsvLayout, RecordBoundary]:
     """Return the layout of a file and the position of its first data row.
 
     Raises:
@@ -290,7 +295,7 @@ def detect_layout(
         OptionError: ``--delimiter`` or ``--header`` does not fit.
     """
     encoding, mark = _encoding(path, options)
-    layout, start = CsvLayout(path, encoding, quoted=quoted), Position(mark, 0)
+    layout, start = CsvLayout(path, encoding, quoted=quoted), RecordBoundary(mark, 0)
     delimiters = _given_delimiter(options)
     first = _sample(layout._replace(delimiter="\x1f", quoted=False), start, options, 1)
     if not first:
@@ -351,8 +356,10 @@ def _encoding(path: str, options: PackOptions) -> tuple[str, int]:
         given = codecs.lookup(options.encoding).name.removesuffix("-sig")
         if given in ("utf-8", "utf-16") and head.count(0) > len(head) / 4:
             return "utf-16-le" if head[1::2].count(0) > head[::2].count(0) else "utf-16-be", 0
+        if given in ("utf-16", "utf-32"):  # There is no byte order mark to say otherwise.
+            return f"{given}-le", 0
         if given != "utf-8":
-            return given + "-le" * (given in ("utf-16", "utf-32")), 0
+            return given, 0
         # The first non-ASCII character decides. A later error in UTF-8 means a damaged file.
         while head and head.isascii():
             head = file.read(1 << 20)
@@ -368,7 +375,7 @@ def _encoding(path: str, options: PackOptions) -> tuple[str, int]:
 
 
 def _sample(
-    layout: CsvLayout, start: Position, options: PackOptions, count: int
+    layout: CsvLayout, start: RecordBoundary, options: PackOptions, count: int
 ) -> list[CsvRecord]:
     """Return the first records, up to one that does not parse with this delimiter."""
     records: list[CsvRecord] = []
@@ -382,7 +389,7 @@ def _sample(
 
 
 def _with_delimiter(
-    layout: CsvLayout, delimiter: str, start: Position, options: PackOptions
+    layout: CsvLayout, delimiter: str, start: RecordBoundary, options: PackOptions
 ) -> CsvLayout:
     """Return a layout with a delimiter, padded if a space follows it in the header and the rows."""
     layout = layout._replace(delimiter=delimiter)
@@ -405,7 +412,9 @@ def _is_space_separated(records: Sequence[CsvRecord]) -> bool:
     return several and all(parse_number(word, ".") is not None for word in words)
 
 
-def _start_of_line(layout: CsvLayout, start: Position, options: PackOptions) -> Position:
+def _start_of_line(
+    layout: CsvLayout, start: RecordBoundary, options: PackOptions
+) -> RecordBoundary:
     lines = read_records(layout._replace(delimiter="\x1f", quoted=False), start, options)
     with closing(lines):
         for record in lines:
@@ -484,7 +493,7 @@ class CsvRows(NamedTuple):
     """Reads a range of records."""
 
     layout: CsvLayout
-    start: Position
+    start: RecordBoundary
     end: int | None
     """The offset at which the range ends; None for the end of the file."""
     types: Mapping[str, tuple[int, str, str]]
@@ -515,7 +524,7 @@ class CsvRows(NamedTuple):
 class _File(NamedTuple):
     layout: CsvLayout
     columns: dict[str, tuple[int, Survey]]
-    starts: list[Position]
+    starts: list[RecordBoundary]
     """Where its chunks start."""
     annotations: dict[int, str]
 
@@ -527,7 +536,8 @@ def _fault(cells: Sequence[str], layout: CsvLayout) -> str | None:
     if len(cells) != width and (
         any(names[len(cells) :]) or not any(names) or any(map(str.strip, cells[width:]))
     ):
-        return f"has {len(cells)} cell{'s' * (len(cells) != 1)}, but the table has {width} columns"
+        noun = "cell" if len(cells) == 1 else "cells"
+        return f"has {len(cells)} {noun}, but the table has {width} columns"
     if width > 1 and cells[0].strip() == names[0] and tuple(map(column_name, cells)) == names:
         return "repeats the header"
     return None

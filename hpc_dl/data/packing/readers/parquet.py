@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 from hpc_dl.data.packing.columns import Found
 from hpc_dl.data.packing.options import PackOptions
-from hpc_dl.data.packing.readers.arrow import Schema, batch_rows, distinct, rows_of
+from hpc_dl.data.packing.readers.arrow import MergedColumns, batch_rows, distinct, rows_of
 from hpc_dl.data.packing.rows import Row
 from hpc_dl.data.packing.source import grouped, leave_out, require
 from hpc_dl.data.packing.splits import split_in
@@ -90,7 +90,9 @@ def _row_groups(path: str, file: Any, options: PackOptions) -> list[RowGroup]:
         size = sum(group.column(n).total_compressed_size for n in range(group.num_columns))
         if rows := group.num_rows:
             if group.total_byte_size // rows > options.max_sample_size and not options.column:
-                where = f"{path}, row {before + 1}" + f" to {before + rows} on average" * (rows > 1)
+                where = f"{path}, row {before + 1}"
+                if rows > 1:
+                    where += f" to {before + rows} on average"
                 raise DataError(too_large(where, group.total_byte_size // rows, options))
             groups.append(RowGroup(number, before, rows, size, group.total_byte_size))
         before += rows
@@ -134,7 +136,7 @@ def read_parquet(files: Sequence[str], options: PackOptions) -> Table:
         DataError: A file is corrupt, its rows are too large, or the files' columns differ.
         MissingComponentError: pyarrow is not installed.
     """
-    schema, groups = Schema(), dict[str, list[RowGroup]]()
+    schema, groups = MergedColumns(), dict[str, list[RowGroup]]()
     for path in files:
         with _open(path) as file:
             groups[path] = own = _row_groups(path, file, options)
