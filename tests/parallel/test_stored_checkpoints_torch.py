@@ -1,0 +1,46 @@
+"""The checkpoint of each release resumes, and training arrives where that release did."""
+
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+from stored_training import SAVED_STEP, VALUES, Training
+
+import hpc_dl.torch as hvd
+from hpc_dl.checkpoint import Checkpointer
+
+STORED = Path(__file__).parents[1] / "golden" / "stored"
+
+
+def test_the_stored_checkpoints_resume(tmp_path):
+    # As cases of a parametrized test, some releases would not run on the two ranks that saved them.
+    for release in ("92707bf", "91a63e8", "9791634", "0.2.0", "0.3.0"):
+        resume(release, tmp_path / release)
+
+
+def resume(release, tmp_path):
+    hvd.init()
+    if hvd.rank() == 0:
+        shutil.copytree(STORED / release / "checkpoints", tmp_path / "checkpoints")
+    folder = hvd.broadcast_object(tmp_path / "checkpoints")
+    expected = json.loads((STORED / release / "expected.json").read_text())
+    # Another seed, so that nothing is right unless it has been restored.
+    training, values = Training(seed=100), dict.fromkeys(VALUES.get(release, ()))
+    with Checkpointer(folder).track(**training.tracked) as checkpoint:
+        if values:
+            checkpoint.track(values=values)
+        assert checkpoint.restore() == SAVED_STEP
+    assert training.parameters() == expected["saved"]
+    assert values == VALUES.get(release, {})
+
+    if hvd.size() == len(expected["samples"]):
+        samples = [i for batch in training.finish_epoch() for i in batch]
+        assert samples == expected["samples"][hvd.rank()]
+        assert training.parameters() == pytest.approx(expected["final"], abs=1e-7)
+        assert training.buffers() == pytest.approx(expected["buffers"][hvd.rank()], abs=1e-7)
+    else:
+        left = hvd.allgather_object([int(i) for i in training.sampler])
+        assert sorted(i for own in left for i in own) == sorted(
+            i for own in expected["samples"] for i in own
+        )
