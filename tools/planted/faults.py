@@ -16,7 +16,65 @@ class Fault(NamedTuple):
     tests: str = "unit/**/test_*.py"
 
 
+#: Each undoes the fix of a real fault in training, which trials found in release 0.2.
+TRAINING_FAULTS = (
+    Fault(
+        "earlier optimizer reduces",
+        "hpc_dl/torch/sync/synchronizer.py",
+        "                other.suspend(self)\n",
+        "                pass\n",
+        "parallel/test_torch_other_optimizers.py",
+    ),
+    Fault(
+        "skipping rank misses clip",
+        "hpc_dl/torch/sync/synchronizer.py",
+        "missed = in_step and not was_suspended",
+        "missed = False",
+        "parallel/test_torch_other_optimizers.py",
+    ),
+    Fault(
+        "loaded weights forgotten",
+        "hpc_dl/strategies/session.py",
+        "            runner.adopt_weights()\n",
+        "",
+        "unit/torch/test_outer_optimizers.py",
+    ),
+    Fault(
+        "global state not saved",
+        "hpc_dl/torch/strategies.py",
+        "state[key][number] = {**state[key].get(number, {}), **entries[p]}",
+        "pass",
+        "unit/torch/test_outer_optimizers.py",
+    ),
+    Fault(
+        "finish repeats momentum",
+        "hpc_dl/strategies/diloco.py",
+        "share = min(1.0, result.steps / self._every)",
+        "share = 1.0",
+        "unit/torch/test_outer_optimizers.py",
+    ),
+    Fault(
+        "stale state after a resize",
+        "hpc_dl/checkpoint/differences.py",
+        "    if by_object:\n",
+        "    if False:\n",
+        "unit/checkpoint/test_divided.py",
+    ),
+    Fault(
+        "compiled pass never ends",
+        "hpc_dl/core/patches.py",
+        "if compiler is not None and compiler.in_compiled_autograd_region:",
+        "if False:",
+        "parallel/test_torch_compile_boundary.py",
+    ),
+)
+
+#: Each undoes the fix of a real fault in the life of a run.
+RUN_LIFE_FAULTS: tuple[Fault, ...] = ()
+
 FAULTS = (
+    *TRAINING_FAULTS,
+    *RUN_LIFE_FAULTS,
     Fault(
         "sign in a kernel",
         "hpc_dl/compress/signs.py",

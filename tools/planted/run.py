@@ -1,11 +1,16 @@
 """Put faults into the code, one at a time, and see whether the short suite finds each.
 
-    python tools/planted/run.py [NAME ...]
+    python tools/planted/run.py [--stateful] [NAME ...]
 
 For each fault the tests run that reach the changed file, the nearest first, up to the first that
 fails. A file that has changes of yours is left alone; each is put back as it was.
+
+With ``--stateful``, only the state machines of tests/stateful search for the faults, by default for
+those in training and in the life of a run.
 """
 
+import argparse
+import os
 import signal
 import subprocess
 import sys
@@ -14,7 +19,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from faults import FAULTS, Fault
+from faults import FAULTS, RUN_LIFE_FAULTS, TRAINING_FAULTS, Fault
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 from nearest import ROOT, nearest_first
@@ -22,6 +27,12 @@ from nearest import ROOT, nearest_first
 #: Seconds for the tests of one fault; what takes longer counts as found: it would not pass.
 LIMIT = 900.0
 ONLY_SHORT = ("-m", "not slow")
+PYTEST = (sys.executable, "-m", "pytest", "-x", "-q", "--no-header")
+#: The state machines, and the faults in their subjects.
+MACHINES = {
+    "tests/stateful/test_training.py": TRAINING_FAULTS,
+    "tests/stateful/test_run_life.py": RUN_LIFE_FAULTS,
+}
 
 
 @contextmanager
@@ -50,16 +61,28 @@ def command(fault: Fault) -> list[str]:
         comm = "horovod" if Path(fault.file).name.startswith("horovod") else "mpi"
         runner = [sys.executable, str(ROOT / "tools" / "run_parallel.py"), "--comm", comm]
         return [*runner, "--sizes", "3" if comm == "horovod" else "1,2,3", *tests]
-    return [sys.executable, "-m", "pytest", "-x", "-q", "--no-header", *ONLY_SHORT, *tests]
+    return [*PYTEST, *ONLY_SHORT, *tests]
 
 
-def find(fault: Fault) -> tuple[str, float]:
+def stateful_command(fault: Fault) -> list[str]:
+    """Return what runs the state machine of a fault's subject, or else all of them."""
+    own = [file for file, faults in MACHINES.items() if fault in faults]
+    return [*PYTEST, *(own or MACHINES)]
+
+
+def find(fault: Fault, tests: list[str]) -> tuple[str, float]:
     """Return the first test that fails with a fault, and after how many seconds."""
+    environment = {**os.environ, "HPC_DL_TEST_SHRINK": "0"}  # Any failing sequence will do.
     begin = time.monotonic()
     with (
         planted(fault),
         subprocess.Popen(
-            command(fault), cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
+            tests,
+            cwd=ROOT,
+            env=environment,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
         ) as run,
     ):
         try:
@@ -74,14 +97,23 @@ def find(fault: Fault) -> tuple[str, float]:
     return (failed[-1].split("FAILED ")[-1] if failed else output[-300:]).strip()[:110], seconds
 
 
-def main(names: Sequence[str]) -> int:
+def main(arguments: Sequence[str]) -> int:
     """Try the faults that are named, or all; return 1 if one was not found."""
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser.add_argument("names", nargs="*", metavar="NAME", help="the faults to plant")
+    parser.add_argument("--stateful", action="store_true", help="run only the state machines")
+    options = parser.parse_args(arguments)
+    by_name = {fault.name: fault for fault in FAULTS}
+    if unknown := [name for name in options.names if name not in by_name]:
+        parser.error(f"no fault is called {unknown[0]!r}; see tools/planted/faults.py")
+    default = (*TRAINING_FAULTS, *RUN_LIFE_FAULTS) if options.stateful else FAULTS
     missed = []
-    for fault in FAULTS:
-        if not names or fault.name in names:
-            test, seconds = find(fault)
-            print(f"{fault.name:<28}{seconds:5.0f} s  {test or 'NOT FOUND'}", flush=True)
-            missed += [] if test else [fault.name]
+    for fault in [by_name[name] for name in options.names] or default:
+        tests = stateful_command(fault) if options.stateful else command(fault)
+        test, seconds = find(fault, tests)
+        print(f"{fault.name:<28}{seconds:5.0f} s  {test or 'NOT FOUND'}", flush=True)
+        if not test:
+            missed.append(fault.name)
     if missed:
         print(f"not found: {', '.join(missed)}; see whether `make test-all` finds them")
     return bool(missed)
