@@ -71,8 +71,11 @@ def own_directory(named: Path, comm: Communicator) -> Path:
     if task is None:
         return named
     ranks = RanksOverCollectives(comm)
-    what = f"opening {named}"
-    return named / str(ranks.run_on_all_ranks(what, str, lambda _: _subdirectory(named, task)))
+    # The last function runs on rank 0, which alone is to read the directory.
+    name = ranks.run_on_all_ranks(
+        f"opening {named}", lambda: None, lambda _: _subdirectory(named, task)
+    )
+    return named / str(name)
 
 
 def _subdirectory(named: Path, task: SweepTask) -> str:

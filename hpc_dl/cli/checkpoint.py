@@ -69,9 +69,9 @@ def command() -> None:
 
     \b
     Examples:
-      hpc-dl checkpoint ls runs/digits
-      hpc-dl checkpoint verify runs/digits
-      hpc-dl checkpoint export --to model.safetensors runs/digits
+      hpc-dl checkpoint ls RUN
+      hpc-dl checkpoint verify RUN
+      hpc-dl checkpoint export --to model.safetensors RUN
     """
 
 
@@ -84,9 +84,9 @@ def list_command(folder: Path, node_local: Path | None, as_json: bool) -> None:
 
     \b
     Examples:
-      hpc-dl checkpoint ls runs/digits
-      hpc-dl checkpoint ls --json runs/digits
-      hpc-dl checkpoint ls --node-local /dev/shm runs/digits
+      hpc-dl checkpoint ls RUN
+      hpc-dl checkpoint ls --json RUN
+      hpc-dl checkpoint ls --node-local /dev/shm RUN
     """
     _, found = _open_store(node_folder(_root(folder), node_local) if node_local else folder)
     rows = [_summary(entry) for entry in found.complete]
@@ -114,8 +114,8 @@ def verify_command(folder: Path, as_json: bool) -> None:
 
     \b
     Examples:
-      hpc-dl checkpoint verify runs/digits
-      hpc-dl checkpoint verify runs/digits/checkpoints/step-000000120.1
+      hpc-dl checkpoint verify RUN
+      hpc-dl checkpoint verify RUN/checkpoints/step-000000120.1
     """
     store, found = _open_store(folder)
     wrong = [str(error) for error in found.unreadable.values()]
@@ -147,8 +147,8 @@ def show_command(folder: Path, step: int | None, as_json: bool) -> None:
 
     \b
     Examples:
-      hpc-dl checkpoint show runs/digits
-      hpc-dl checkpoint show --step 120 runs/digits
+      hpc-dl checkpoint show RUN
+      hpc-dl checkpoint show --step 120 RUN
     """
     _, entry = _find_entry(folder, step)
     manifest = entry.manifest
@@ -194,8 +194,8 @@ def prune_command(folder: Path, keep: int, node_local: Path | None) -> None:
 
     \b
     Examples:
-      hpc-dl checkpoint prune --keep 1 runs/digits
-      hpc-dl checkpoint prune --keep 0 --node-local /dev/shm runs/digits
+      hpc-dl checkpoint prune --keep 1 RUN
+      hpc-dl checkpoint prune --keep 0 --node-local /dev/shm RUN
     """
     root = _root(folder)
     if (folder / MANIFEST).exists():
@@ -294,10 +294,10 @@ def export_command(
 
     \b
     Examples:
-      hpc-dl checkpoint export --to model.safetensors runs/digits
-      hpc-dl checkpoint export --to average.safetensors --part average runs/digits
-      hpc-dl checkpoint export --format transformers --dtype bfloat16 --to tuned runs/llama
-      hpc-dl checkpoint export --format dcp --to step-1000 runs/llama
+      hpc-dl checkpoint export --to model.safetensors RUN
+      hpc-dl checkpoint export --to average.safetensors --part average RUN
+      hpc-dl checkpoint export --format transformers --dtype bfloat16 --to tuned RUN
+      hpc-dl checkpoint export --format dcp --to step-1000 RUN
     """
     if kind != "transformers" and (given := [name for name in options if options[name]]):
         raise OptionError(f"--{given[0].replace('_', '-')} needs --format transformers; add it")
@@ -314,7 +314,7 @@ def export_command(
         _need_torch()
         from hpc_dl.checkpoint.export.dcp import optimizers_for_dcp, write_dcp
 
-        optimizers = optimizers_for_dcp(source.state())
+        optimizers = {} if source.state is None else optimizers_for_dcp(source.state())
         write_dcp(target, {**optimizers, part: weights})
         if optimizers:
             click.echo(f"{target}: the state of {', '.join(optimizers)}")
@@ -346,8 +346,8 @@ class _Source(NamedTuple):
     """The checkpoint directory."""
     weights: Weights
     description: ModelDescription | None = None
-    state: Callable[[], Any] = dict
-    """Returns the nested state of all objects."""
+    state: Callable[[], Any] | None = None
+    """Returns the nested state of all objects, unless the checkpoint is in DCP's format."""
 
 
 def _open_checkpoint(folder: Path, part: str, step: int | None) -> _Source:

@@ -23,6 +23,7 @@ from hpc_dl.core.framework_variables import split_hosts
 from hpc_dl.core.launcher_env import (
     AS_HOROVOD,
     DEADLINE,
+    ELASTIC_TIMEOUT,
     HANG_TIMEOUT,
     LAUNCHED,
     NEW_RUN_DIR,
@@ -265,7 +266,7 @@ def _check_timeline(path: Path, may_lose_ranks: bool) -> str:
     default=Request.elastic_timeout,
     show_default=True,
     metavar="S",
-    envvar="HPC_DL_ELASTIC_TIMEOUT",
+    envvar=ELASTIC_TIMEOUT,
     help="With --elastic: seconds to wait with fewer than MIN ranks before the job saves and "
     "exits with code 75.",
 )

@@ -177,7 +177,7 @@ def kept_bytes(spec: str) -> int:
 
 def _kept(scheme: Scheme) -> int:
     """Return the bytes per gradient element that a scheme keeps in addition to its bucket."""
-    return RESIDUAL_BYTES[scheme.residual] + 4 * (scheme.momentum > 0)
+    return RESIDUAL_BYTES[scheme.residual] + (4 if scheme.momentum > 0 else 0)
 
 
 def to_json(comparison: Comparison, details: Callable[[Candidate], Any] = lambda _: {}) -> str:

@@ -32,7 +32,7 @@ from hpc_dl.cli.checks.backend import (
     resolve,
 )
 from hpc_dl.cli.checks.bandwidth import Measurement
-from hpc_dl.cli.checks.binding import Binding, check_binding, check_threads, inspect_binding
+from hpc_dl.cli.checks.binding import CoreBinding, check_binding, check_threads, inspect_binding
 from hpc_dl.cli.checks.findings import MAX_NODES_SHOWN, Findings
 from hpc_dl.cli.checks.nodes import (
     RankReport,
@@ -56,6 +56,7 @@ from hpc_dl.errors import LaunchError, MissingComponentError, OptionError
 from hpc_dl.health import devices
 from hpc_dl.launch import outcome
 from hpc_dl.launch.slurm.settings import PREFLIGHT_CHECKS
+from hpc_dl.launch.staging.disk import SCRATCH
 
 #: Seconds after which a blocked rank aborts the preflight, in addition to HPC_DL_START_TIMEOUT.
 TIMEOUT = 600
@@ -272,7 +273,7 @@ def _inspect(
     timer = threading.Timer(_NOTICE_SECONDS, warn)
     timer.start()
     try:
-        scratch = os.environ.get("HPC_DL_SCRATCH") or tempfile.gettempdir()
+        scratch = os.environ.get(SCRATCH) or tempfile.gettempdir()
         if "scratch" in ignored:
             scratch = ""
         if "gpus" in ignored:
@@ -336,7 +337,7 @@ def _check_alone(report: RankReport, options: Options, path: Path | None) -> int
 
 
 def check_nodes(
-    world: Communicator, report: RankReport, binding: Binding, options: Options
+    world: Communicator, report: RankReport, binding: CoreBinding, options: Options
 ) -> tuple[Findings, Array]:
     """Compare the reports of all ranks, and print the nodes. Collective.
 
@@ -355,9 +356,9 @@ def check_nodes(
         findings.add("clock", [node], message, severe=False)
     for check, node, message in find_warnings(nodes):
         findings.add(check, [node], message, severe=False)
-    bindings: dict[str, list[Binding]] = {node: [] for node in nodes}
+    bindings: dict[str, list[CoreBinding]] = {node: [] for node in nodes}
     for one, row in zip(reports, rows, strict=True):
-        bindings[one.node].append(Binding(*row[1]))
+        bindings[one.node].append(CoreBinding(*row[1]))
     for node, ranks in nodes.items():
         findings.add("shm", [node], *check_shared_memory(ranks))
         message, is_severe = check_binding(bindings[node])

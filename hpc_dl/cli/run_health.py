@@ -9,9 +9,9 @@ from itertools import pairwise
 from pathlib import Path
 
 from hpc_dl.core.framework_variables import expand_hosts
-from hpc_dl.health.goodput import TRAINING, Allocation, Goodput, Period, divide
+from hpc_dl.health.goodput import TRAINING, AllocatedPeriod, Goodput, Period, divide
 from hpc_dl.health.ledger import Ledger, read_ledgers
-from hpc_dl.health.memory import NodeMemory, read_memory, read_oom_kill
+from hpc_dl.health.memory import NodeMemoryUsage, read_memory, read_oom_kill
 from hpc_dl.health.records import Hang, read_hangs
 from hpc_dl.health.restarts import read_restarts
 from hpc_dl.launch.slurm import record
@@ -43,13 +43,13 @@ def read_goodput(run: Path) -> Goodput | None:
     return goodput
 
 
-def _includes(allocation: Allocation, times: Sequence[float]) -> bool:
+def _includes(allocation: AllocatedPeriod, times: Sequence[float]) -> bool:
     return any(allocation.begin <= at <= allocation.end for at in times)
 
 
 def _find_allocations(
     history: Sequence[record.HistoryEvent], ledgers: Sequence[Ledger], times: Sequence[float]
-) -> list[Allocation]:
+) -> list[AllocatedPeriod]:
     """Return the starts of a run's Slurm jobs and its launches outside them, oldest first.
 
     Args:
@@ -62,7 +62,7 @@ def _find_allocations(
         with suppress(ValueError):
             nodes = len(expand_hosts(event.words.removeprefix(_STARTED)))
             # The history's times are rounded to seconds.
-            found[event.time - 0.5] = Allocation(event.time - 0.5, max(own), nodes)
+            found[event.time - 0.5] = AllocatedPeriod(event.time - 0.5, max(own), nodes)
     jobs = list(found.values())
     for ledger in ledgers:
         begin = ledger.launched or ledger.began
@@ -71,7 +71,7 @@ def _find_allocations(
         )
         # Without the launcher, only rank 0 tells where a start begins.
         if not is_submitted and (ledger.launched or ledger.rank == 0):
-            found.setdefault(begin, Allocation(begin, begin, ledger.nodes, reserved=False))
+            found.setdefault(begin, AllocatedPeriod(begin, begin, ledger.nodes, reserved=False))
     allocations = []
     for begin, following in pairwise([*sorted(found), math.inf]):
         end = max([found[begin].end, *(at for at in times if begin <= at < following)])
@@ -173,10 +173,10 @@ def memory_warnings(run: Path) -> list[str]:
     return found + [node.warning for node in read_memory(run) if node.warning][:MAX_NODES]
 
 
-def memory_table(nodes: Sequence[NodeMemory]) -> tuple[list[str], list[list[str]], str]:
+def memory_table(nodes: Sequence[NodeMemoryUsage]) -> tuple[list[str], list[list[str]], str]:
     """Return the columns, rows and caption of a table of the nodes that are nearest their limit."""
 
-    def fullness(node: NodeMemory) -> float:
+    def fullness(node: NodeMemoryUsage) -> float:
         return max(node.peak / (node.limit or 1), node.device_peak / (node.device_total or 1))
 
     has_devices = any(node.device_total for node in nodes)

@@ -247,7 +247,8 @@ def _counted_steps(folder: Path) -> str:
     if latest is None or latest.first_step is None:
         return ""
     steps = 1 + round(sum(x.steps for x in latest.intervals))  # They begin after the first step.
-    return plural(steps, "step") + f" in start {len(starts)}" * (len(starts) > 1)
+    counted = plural(steps, "step")
+    return f"{counted} in start {len(starts)}" if len(starts) > 1 else counted
 
 
 def find_run(named: str | None) -> Path:

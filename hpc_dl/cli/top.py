@@ -237,7 +237,8 @@ def make_table(
     counted = beats[0].counted if beats else "samples"
     parts = ("data", "compute", "reduction") if times and len(times.ranks) == len(beats) else ()
     is_stale = any(beat.staleness is not None for beat in beats)
-    columns = (f"{counted}/s", *parts, "waiting", *["staleness"] * is_stale, "last heartbeat")
+    optional = ["staleness"] if is_stale else []
+    columns = (f"{counted}/s", *parts, "waiting", *optional, "last heartbeat")
     table = _table(("rank", "host", "step", *columns))
     notes = [change.describe() for change in changes[-CHANGES:]]
     if times is not None and times.slow is not None:
@@ -258,6 +259,7 @@ def make_table(
             step = times.ranks[number]
             shares = [f"{getattr(step, part) / (step.total or 1):.0%}" for part in parts]
             waiting = step.waiting / (step.total or 1)
+        staleness = "-" if beat.staleness is None else str(beat.staleness)
         table.add_row(
             str(beat.rank),
             escape(beat.host),
@@ -265,7 +267,7 @@ def make_table(
             f"{beat.images_per_second:.1f}",
             *shares,
             "-" if waiting is None else f"{waiting:.0%}",
-            *["-" if beat.staleness is None else str(beat.staleness)] * is_stale,
+            *([staleness] if is_stale else []),
             f"{max(0.0, now - beat.time):.0f} s ago",
             style="red" if late else None,
         )

@@ -6,18 +6,20 @@ import sys
 import tempfile
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import BinaryIO, TypeVar
 
 from hpc_dl.core.launcher_env import find_place
 from hpc_dl.errors import LaunchError, MissingComponentError
 from hpc_dl.launch.hosts import parse_hosts
 from hpc_dl.launch.request import Request, launch
 
+T = TypeVar("T")
+
 
 def run(
-    func: Callable[..., Any],
-    args: Sequence[Any] = (),
-    kwargs: Mapping[str, Any] | None = None,
+    func: Callable[..., T],
+    args: Sequence[object] = (),
+    kwargs: Mapping[str, object] | None = None,
     num_proc: int = 1,
     min_num_proc: int | None = None,
     max_num_proc: int | None = None,
@@ -26,10 +28,10 @@ def run(
     np: int | None = None,
     min_np: int | None = None,
     max_np: int | None = None,
-    verbose: Any = None,
-    use_mpi: Any = None,
-    use_gloo: Any = None,
-) -> list[Any]:
+    verbose: int | None = None,
+    use_mpi: bool | None = None,
+    use_gloo: bool | None = None,
+) -> list[T]:
     """Call ``func(*args, **kwargs)`` on newly launched ranks and return the results in rank order.
 
     This is the equivalent of ``horovod.run``. An elastic job returns the results of the ranks that
@@ -85,7 +87,7 @@ def _binary_stream(name: str) -> BinaryIO:
     return stream
 
 
-def _pickled(value: Any, func: Callable[..., Any]) -> bytes:
+def _pickled(value: object, func: Callable[..., object]) -> bytes:
     if importlib.util.find_spec("cloudpickle") is not None:
         data: bytes = importlib.import_module("cloudpickle").dumps(value)
         return data

@@ -26,7 +26,14 @@ from hpc_dl.errors import OptionError
 from hpc_dl.launch import keeper, protocol
 from hpc_dl.launch.failure_shutdown import FailureShutdown, Phase
 from hpc_dl.launch.hostfile import assign_ranks, read_host_list
-from hpc_dl.launch.job import Job, show_message, shutdown_scale, started_launcher, until_started
+from hpc_dl.launch.job import (
+    Job,
+    never_hung,
+    show_message,
+    shutdown_scale,
+    started_launcher,
+    until_started,
+)
 from hpc_dl.launch.job_result import JobObservations, JobResult, determine_result
 from hpc_dl.launch.mpirun import Mpirun
 from hpc_dl.launch.protocol import ExitReport
@@ -322,7 +329,7 @@ class _TaggedOutput:
         self.ranks: set[int] = set()
         self.mpirun_output = b""
         self.first_failure: re.Match[str] | None = None
-        self.on_failure: Callable[[], object] = bool
+        self.on_failure: Callable[[], object] | None = None
         self._screen, self.dialect = screen, dialect
         #: For a rank and stream, the start of a line that has not arrived completely.
         self._partial: dict[tuple[int, bool], bytes] = {}
@@ -364,7 +371,7 @@ class _TaggedOutput:
             with suppress(ValueError):
                 report = protocol.decode_exit_report(line[len(protocol.REPORT_PREFIX) :])
                 self.exit_reports.setdefault(rank, report)
-                if report.code:
+                if report.code and self.on_failure is not None:
                     self.on_failure()
             return
         if error and rank in self._blank:
@@ -383,7 +390,7 @@ class _StopTimer:
     """Tracks a remote job's deadline, and escalates from SIGTERM to SIGKILL once it passes."""
 
     def __init__(
-        self, timeout: float | None, kill_delay: float, is_hung: Callable[[], bool] = bool
+        self, timeout: float | None, kill_delay: float, is_hung: Callable[[], bool] = never_hung
     ) -> None:
         self._kill_delay, self._is_hung = kill_delay, is_hung
         self.expired = self._has_failed = False

@@ -63,6 +63,11 @@ _POLL_INTERVAL = 0.1
 _TERMINAL_READS = 256
 
 
+def never_hung() -> bool:
+    """Stand in for the hang check of a job that has none."""
+    return False
+
+
 @dataclass(frozen=True)
 class Job:
     """The command that starts a job's ranks, and the job's limits.
@@ -86,7 +91,7 @@ class Job:
     may_lose_ranks: bool = False
     is_elastic: bool = False
     """Whether ``command`` also decides which failures are fatal, and may start new ranks."""
-    is_hung: Callable[[], bool] = bool
+    is_hung: Callable[[], bool] = never_hung
     """Returns whether the monitor has killed the ranks. Those in blocked I/O do not exit then."""
     has_keepers: bool = False
     """Whether each rank runs under `hpc_dl.launch.keeper`, which hides failures from mpirun."""

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from hpc_dl.core.files import replace_file
+from hpc_dl.core.launcher_env import STARTED_BEFORE
 from hpc_dl.core.retries import retry
 from hpc_dl.core.run_identity import (
     Author,
@@ -88,7 +89,7 @@ def check(path: str, checkpoint: Mapping[str, Any], is_named: bool, is_rank_0: b
         is_allowed = is_named or may_continue(Path(path), author, this)
     elif _CHECKPOINT.fullmatch(os.path.basename(path)) and not is_named:
         # A run of an earlier release, whose ID is a path, did not mark its requeue checkpoints.
-        may_be_own = os.path.isabs(this.run_id) and "HPC_DL_STARTED_BEFORE" in os.environ
+        may_be_own = os.path.isabs(this.run_id) and STARTED_BEFORE in os.environ
         is_allowed = may_be_own or may_continue(Path(path), author, this)
     else:
         return

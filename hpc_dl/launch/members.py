@@ -17,7 +17,7 @@ from pathlib import Path
 import click
 
 from hpc_dl.comm.tcp.roster import Roster
-from hpc_dl.core.launcher_env import DEFAULT_ELASTIC_TIMEOUT
+from hpc_dl.core.launcher_env import DEFAULT_ELASTIC_TIMEOUT, RUN_DIR
 from hpc_dl.core.processes import is_stopped
 from hpc_dl.core.resources import raise_open_file_limit
 from hpc_dl.core.size_limits import IGNORE_SIZE_LIMITS, check_elastic, check_servers
@@ -115,7 +115,7 @@ def main(
                 if discover:
                     found = HostDiscovery(discover, report)
                 if srun:
-                    found = SlurmNodes(node_ranks, Path(os.environ["HPC_DL_RUN_DIR"]), report)
+                    found = SlurmNodes(node_ranks, Path(os.environ[RUN_DIR]), report)
                     slots = found.hosts or {}
                     steps = StepStarter(found, worker_cpus, srun_args, report)
                     elastic_starter = stack.enter_context(closing(steps))

@@ -36,7 +36,15 @@ PRIVATE = (HOME, "__pycache__")
 #: Begins the target of our links, which tells them from those that the job creates.
 _MARK = "/."
 #: The errors that may pass and the seconds to wait for that, as in `hpc_dl.core.retries`.
-TRANSIENT = (errno.EIO, errno.ESTALE, errno.ESHUTDOWN, errno.ENOTCONN, errno.EDQUOT, errno.ENOSPC)
+TRANSIENT = (
+    errno.EIO,
+    errno.ESTALE,
+    errno.ESHUTDOWN,
+    errno.ENOTCONN,
+    errno.ETIMEDOUT,
+    errno.EDQUOT,
+    errno.ENOSPC,
+)
 RETRY_SECONDS = 120
 
 

@@ -50,7 +50,7 @@ class HangEvictor:
         roster: "Roster",
         size: int,
         report: Callable[[str], object],
-        is_paused: Callable[[], bool] = bool,
+        is_paused: Callable[[], bool] | None = None,
     ) -> None:
         self._roster, self._report = roster, report
         self.evicted: deque[Hang] = deque()

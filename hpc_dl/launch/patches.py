@@ -17,7 +17,7 @@ from typing import Any, NoReturn
 
 from hpc_dl.core import stop_requests
 from hpc_dl.core.import_hooks import when_imported
-from hpc_dl.core.launcher_env import real_path
+from hpc_dl.core.launcher_env import STARTED_BEFORE, real_path
 from hpc_dl.errors import Interrupted, LaunchError
 from hpc_dl.health import independent_ranks
 
@@ -287,7 +287,7 @@ class _RequeueSave:
         if self.is_requested:  # A later `fit` must still stop.
             signal.raise_signal(signal.SIGUSR1)
         has_loaded = "hpc_ckpt_" in str(trainer.ckpt_path)
-        if "HPC_DL_STARTED_BEFORE" not in os.environ and not has_loaded:
+        if STARTED_BEFORE not in os.environ and not has_loaded:
             return
         if trainer.is_global_zero and (folder := _local_root(trainer)) is not None:
             retire(folder, with_unmarked=has_loaded)

@@ -14,12 +14,13 @@ from collections.abc import MutableMapping
 from dataclasses import asdict, dataclass, replace
 from typing import Literal, get_args
 
+from hpc_dl.core.launcher_env import LAUNCH_SOCKET
 from hpc_dl.launch.keeper import STATUS_PREFIX
 
 Stream = Literal["stdout", "stderr"]
 
 #: The path of the launcher's socket. Processes of a job are also found by this variable.
-SOCKET = "HPC_DL_LAUNCH_SOCKET"
+SOCKET = LAUNCH_SOCKET
 #: Set for ranks on other hosts: they write their `ExitReport` to stderr, after `REPORT_PREFIX`.
 REMOTE = "HPC_DL_LAUNCH_REMOTE"
 REPORT_PREFIX = b"\x1ehpc-dl "

@@ -47,7 +47,7 @@ _KILLED = 128 + signal.SIGKILL
 _SSH_FAILED, _PARALLEL_CHECKS = 255, 64
 
 
-class Attempt:
+class LaunchAttempt:
     """Collects the evidence about one start of a job.
 
     Args:

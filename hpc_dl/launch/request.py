@@ -19,7 +19,13 @@ from hpc_dl.core.framework_variables import (
     pack_hosts,
     split_hosts,
 )
-from hpc_dl.core.launcher_env import DEFAULT_ELASTIC_TIMEOUT, EXPECTED_SIZE, HANG_TIMEOUT
+from hpc_dl.core.launcher_env import (
+    COMM,
+    DEFAULT_ELASTIC_TIMEOUT,
+    EXPECTED_SIZE,
+    HANG_TIMEOUT,
+    STARTED_BEFORE,
+)
 from hpc_dl.core.text import plural
 from hpc_dl.errors import MissingComponentError, OptionError
 from hpc_dl.health.settings import chosen_run
@@ -49,7 +55,7 @@ from hpc_dl.launch.mpirun import (
     start_options,
 )
 from hpc_dl.launch.processes import core_sharing_variables
-from hpc_dl.launch.recovery import Attempt, find_faulty_hosts, locate
+from hpc_dl.launch.recovery import LaunchAttempt, find_faulty_hosts, locate
 from hpc_dl.launch.screen import Screen, open_terminal
 from hpc_dl.launch.slurm import supervisor
 from hpc_dl.launch.slurm.supervisor import MAX_UNSAVED_FAILURES, Failure, free_port
@@ -178,7 +184,7 @@ class Request:
         limits = parse_limits(self.elastic)
         least, most = limits
         slots = sum(read_hosts(self.hosts).values()) if self.hosts else None
-        named = {**os.environ, **self.environment}.get("HPC_DL_COMM", "").partition(":")[0]
+        named = {**os.environ, **self.environment}.get(COMM, "").partition(":")[0]
         if self.servers:
             raise OptionError(
                 "--elastic and --servers: each rank of an elastic job runs its own server, and a "
@@ -186,7 +192,7 @@ class Request:
             )
         if self.mpirun or self.mpirun_options or named not in _ELASTIC_COMMUNICATORS:
             by_mpirun = self.mpirun or self.mpirun_options
-            given = "--mpirun and --mpirun-arg" if by_mpirun else f"HPC_DL_COMM={named}"
+            given = "--mpirun and --mpirun-arg" if by_mpirun else f"{COMM}={named}"
             raise OptionError(
                 f"--elastic and {given}: an elastic job starts without mpirun and uses the tcp or "
                 f"torch communicator; remove {given}"
@@ -239,7 +245,7 @@ def launch(request: Request, out: BinaryIO, err: BinaryIO) -> JobResult:
     dialect = DIALECTS.get(request.allocation.launcher) if request.allocation else None
     is_tolerant = request.servers or request.elastic
     mpirun = None if is_tolerant or dialect else _find_mpirun(request, screen)
-    attempt = Attempt({**os.environ, **request.environment}, not request.is_remote)
+    attempt = LaunchAttempt({**os.environ, **request.environment}, not request.is_remote)
     with ExitStack() as stack:
         if request.hosts and not is_tolerant:  # Fault-tolerant jobs host their own.
             request = _with_coordinator(request, screen, stack)
@@ -481,7 +487,5 @@ def launch_with_restarts(
             return result
         time.sleep(pause)
         pause = min(LONGEST_PAUSE, 2 * pause)
-        request = replace(
-            request, environment={**request.environment, "HPC_DL_STARTED_BEFORE": "1"}
-        )
+        request = replace(request, environment={**request.environment, STARTED_BEFORE: "1"})
     raise AssertionError("count() does not end")

@@ -18,7 +18,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from hpc_dl.core.json_lines import append_line, parse_object, read_log
-from hpc_dl.core.launcher_env import real_path
+from hpc_dl.core.launcher_env import MIRROR, STARTED_BEFORE, real_path
 from hpc_dl.health.instrumentation import FileEvent, observed, watch_files, watch_keras, watch_steps
 from hpc_dl.health.settings import run_directory
 from hpc_dl.launch.protocol import ExitWithMessage
@@ -38,7 +38,7 @@ def install(environ: Mapping[str, str], is_submitted: bool) -> None:
     run = run_directory(environ)
     if run is None:
         return
-    if "HPC_DL_STARTED_BEFORE" not in environ:  # A new job may overwrite whatever it likes.
+    if STARTED_BEFORE not in environ:  # A new job may overwrite whatever it likes.
         with suppress(OSError):
             (run / FILE).unlink()
     watch_steps()
@@ -99,7 +99,7 @@ class ResumeGuard:
             return True
         if not event.is_checkpoint and not path.endswith("/manifest.json"):  # A Checkpointer's.
             # The mirror of a code snapshot lies in a hidden directory, but is no cache.
-            path = path.removeprefix(os.environ.get("HPC_DL_MIRROR", ""))
+            path = path.removeprefix(os.environ.get(MIRROR, ""))
             folder = next((one for one in self._folders if path.startswith(one)), "/")
             # Compilers and libraries keep their caches in hidden directories, such as ~/.triton.
             is_cache = "/." in path[len(folder) - 1 :] or (

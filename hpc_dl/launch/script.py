@@ -19,6 +19,7 @@ from importlib.machinery import (
 from importlib.util import MAGIC_NUMBER
 from types import ModuleType, TracebackType
 
+from hpc_dl.core.launcher_env import MIRROR
 from hpc_dl.launch.protocol import ExitWithMessage
 
 #: The modules whose exception hooks call the previous hook, and add the rank to its output.
@@ -31,7 +32,7 @@ def run(arguments: Sequence[str]) -> None:
     The script stays the module ``__main__`` afterwards, for its threads and exit handlers. Its
     exceptions propagate, including ``SystemExit``.
     """
-    if "HPC_DL_MIRROR" in os.environ:
+    if MIRROR in os.environ:
         from hpc_dl.launch import snapshot_reader
 
         reader = snapshot_reader.installed()

@@ -116,8 +116,10 @@ def main(arguments: Sequence[str]) -> None:
                 speaks_for_job = not has_left_early()
     except BaseException as raised:
         error = raised.with_traceback(script.without_runner(raised.__traceback__))
-        if (abort := sys.modules.get("hpc_dl.comm.abort")) is not None:
-            error = abort.original_error(error)
+        if "hpc_dl.comm.abort" in sys.modules:  # After a failure, a new import may fail too.
+            from hpc_dl.comm.abort import original_error
+
+            error = original_error(error)
         as_horovod.explain_import_error(error)
         report = _describe_error(error)
 
@@ -298,10 +300,11 @@ def keep_models(variables: Mapping[str, object]) -> None:
 
 def has_left_early() -> bool:
     """Return whether this rank was retired from an elastic job that continues without it."""
-    module = sys.modules.get("hpc_dl.comm.tcp.member")
-    if module is None or not module.local_member.cache_info().currsize:
+    from hpc_dl.comm.tcp.member import local_member
+
+    if not local_member.cache_info().currsize:
         return False  # The script never connected to the other ranks.
-    member = module.local_member()
+    member = local_member()
     return member.number not in member.view.workers
 
 

@@ -33,6 +33,11 @@ POSITION = "position.json"
 POSITION_INTERVAL = 5.0
 
 
+def no_details() -> dict[str, float]:
+    """Stand in for the `Details` of a loop that knows none."""
+    return {}
+
+
 class Heartbeat(NamedTuple):
     """The latest status of one rank."""
 
@@ -281,7 +286,7 @@ class RunPositionWriter:
         self._begun = 0.0
         """The training time at the end of the first step, which compiles and allocates."""
 
-    def step(self, epoch: int, step: int, samples: int = 0, details: Details = dict) -> None:
+    def step(self, epoch: int, step: int, samples: int = 0, details: Details = no_details) -> None:
         """Record that ``epoch`` full epochs and ``step`` further steps are complete.
 
         Args:

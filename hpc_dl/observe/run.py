@@ -9,7 +9,7 @@ from typing import Any, Self
 
 from hpc_dl.core.lazy import preserve_random_state
 from hpc_dl.observe.divergence import describe_divergence, mark_non_finite
-from hpc_dl.observe.heartbeat import HeartbeatWriter, RunPositionWriter
+from hpc_dl.observe.heartbeat import HeartbeatWriter, RunPositionWriter, no_details
 from hpc_dl.observe.metrics import to_json
 from hpc_dl.observe.plots import check_matplotlib, curve
 from hpc_dl.observe.progress import Progress, Values, make_console
@@ -125,7 +125,7 @@ class Run:
         self._watch.pause()
 
     def step(
-        self, images: int, values: Callable[[], Values], pace: Callable[[], Values] = dict
+        self, images: int, values: Callable[[], Values], pace: Callable[[], Values] = no_details
     ) -> None:
         """Count a training step.
 

@@ -61,8 +61,10 @@ def line_chart(
     ys: _Scale | _LogScale
     if log:
         ys = _LogScale(min(values), max(values))
+    elif from_zero or 0 < min(values) < 0.4 * max(values):
+        ys = _scale([*values, 0.0])
     else:
-        ys = _scale(values + [0.0] * (from_zero or 0 < min(values) < 0.4 * max(values)))
+        ys = _scale(values)
     wide, high = WIDTH - _LEFT - _RIGHT, HEIGHT - _TOP - _BOTTOM
 
     def place(x: float, y: float) -> Point:

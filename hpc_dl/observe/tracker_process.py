@@ -32,7 +32,7 @@ _PROGRAM = f"import sys; sys.path += sys.argv[4:]; from {__name__} import main; 
 _KEPT = "metrics.jsonl has all records"
 
 
-class Entry(NamedTuple):
+class TrackerEntry(NamedTuple):
     """The metrics of a step, with the Unix time of their report."""
 
     step: int
@@ -43,7 +43,7 @@ class Entry(NamedTuple):
 class Tracker(Protocol):
     """The interface of an experiment tracker."""
 
-    def write(self, entries: Sequence[Entry]) -> None:
+    def write(self, entries: Sequence[TrackerEntry]) -> None:
         """Write metrics. After an exception, a new tracker gets the same entries again."""
 
     def close(self) -> None:
@@ -79,7 +79,7 @@ class TrackerProcess:
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
             other_end.close()
 
-    def send(self, entry: Entry) -> None:
+    def send(self, entry: TrackerEntry) -> None:
         """Send an entry without waiting. What does not fit into the socket goes with the next one.
 
         Raises:
@@ -116,14 +116,14 @@ def main() -> None:
     """Write the entries on stdin to the tracker that the command line names."""
     name, make, folder = sys.argv[1:4]
     del sys.argv[1:]  # W&B records the arguments.
-    arrived: queue.SimpleQueue[Entry] = queue.SimpleQueue()
+    arrived: queue.SimpleQueue[TrackerEntry] = queue.SimpleQueue()
     has_ended = threading.Event()
 
     def receive() -> None:
         with open(0, "rb", closefd=False) as lines, contextlib.suppress(OSError):
             for line in lines:
                 if line.endswith(b"\n"):  # A rank that is killed may leave half a line.
-                    arrived.put(Entry(*json.loads(line)))
+                    arrived.put(TrackerEntry(*json.loads(line)))
         # If the rank has been killed, nobody else limits this process.
         signal.setitimer(signal.ITIMER_REAL, max(shutdown.timeout(os.environ), 1e-3))
         has_ended.set()
@@ -137,12 +137,12 @@ def main() -> None:
 def deliver(
     name: str,
     open_tracker: Callable[[], Tracker],
-    arrived: "queue.SimpleQueue[Entry]",
+    arrived: "queue.SimpleQueue[TrackerEntry]",
     has_ended: threading.Event,
 ) -> None:
     """Write entries in batches until the run has ended, and keep them while the tracker fails."""
     tracker: Tracker | None = None
-    entries: list[Entry] = []
+    entries: list[TrackerEntry] = []
     pause, is_last = FIRST_PAUSE, False
     while not is_last:
         is_last, was_open = has_ended.is_set(), tracker is not None

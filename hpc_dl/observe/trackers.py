@@ -19,13 +19,14 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from hpc_dl.core import shutdown
+from hpc_dl.core.launcher_env import TRACKERS
 from hpc_dl.errors import MissingComponentError, OptionError
 from hpc_dl.observe.metrics import is_number
-from hpc_dl.observe.tracker_process import Entry, Tracker, TrackerProcess
+from hpc_dl.observe.tracker_process import Tracker, TrackerEntry, TrackerProcess
 
 log = logging.getLogger("hpc_dl")
 #: The variable that lists the enabled trackers, separated by commas.
-VARIABLE = "HPC_DL_TRACKERS"
+VARIABLE = TRACKERS
 #: Keys that give a record's position and are not metrics.
 _POSITION = ("epoch", "step", "seconds")
 
@@ -39,7 +40,7 @@ class TensorBoard:
         self._writer = EventFileWriter(str(folder / "tensorboard"))
         self._step = math.inf
 
-    def write(self, entries: Sequence[Entry]) -> None:
+    def write(self, entries: Sequence[TrackerEntry]) -> None:
         from tensorboard.compat.proto.event_pb2 import Event, SessionLog
         from tensorboard.compat.proto.summary_pb2 import Summary
 
@@ -76,7 +77,7 @@ class MLflow:
         )
         return str(self._client.create_run(number, run_name=name).info.run_id)
 
-    def write(self, entries: Sequence[Entry]) -> None:
+    def write(self, entries: Sequence[TrackerEntry]) -> None:
         from mlflow.entities import Metric
 
         metrics = [
@@ -114,7 +115,7 @@ class WeightsAndBiases:
         # W&B's own step cannot go back, so it would drop the steps that a run repeats.
         self._run.define_metric("*", step_metric="step")
 
-    def write(self, entries: Sequence[Entry]) -> None:
+    def write(self, entries: Sequence[TrackerEntry]) -> None:
         for step, _, values in entries:
             self._run.log({**values, "step": step})
 
@@ -197,7 +198,7 @@ class Trackers:
             for name, value in record.items()
             if name not in _POSITION and is_number(value)
         }
-        entry = Entry(record.get("step", record.get("epoch", 0)), time.time(), values)
+        entry = TrackerEntry(record.get("step", record.get("epoch", 0)), time.time(), values)
         for name in self.names:
             try:
                 if name not in self._processes:

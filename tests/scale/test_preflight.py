@@ -7,7 +7,7 @@ import pytest
 
 from hpc_dl.cli import preflight
 from hpc_dl.cli.checks import bandwidth
-from hpc_dl.cli.checks.binding import Binding
+from hpc_dl.cli.checks.binding import CoreBinding
 from hpc_dl.cli.checks.nodes import RankReport
 from scale.harness import PER_NODE, measured, node_of
 
@@ -34,7 +34,7 @@ def test_rank_0_compares_8192_ranks_in_linear_time_and_prints_little(monkeypatch
     size = 8192
     own = RankReport(0, "", 1, versions={"torch": "2.9"})
     rows = [
-        [vars(own) | {"rank": rank, "node": node_of(rank)}, Binding(1, 255, 1, 1, ""), 0.0]
+        [vars(own) | {"rank": rank, "node": node_of(rank)}, CoreBinding(1, 255, 1, 1, ""), 0.0]
         for rank in range(size)
     ]
     monkeypatch.setattr(preflight, "_gather", lambda world, value: rows)

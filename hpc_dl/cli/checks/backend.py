@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from hpc_dl.comm.choice import installed_horovod
+from hpc_dl.core.launcher_env import COMM
 
 #: Packages that communicate through ``torch.distributed``.
 _TORCH = {"torch", "lightning", "pytorch_lightning", "transformers", "accelerate", "deepspeed"}
@@ -122,7 +123,7 @@ def resolve(backend: Backend, on_gpus: bool, fault_tolerant: bool) -> Backend:
     """
     spec, framework = backend
     if spec == "auto":
-        spec = os.environ.get("HPC_DL_COMM") or "auto"
+        spec = os.environ.get(COMM) or "auto"
     has_torch = importlib.util.find_spec("torch") is not None
     if spec in ("tcp", "serial") or (fault_tolerant and spec == "auto"):
         # The communicator `tcp` needs the launcher's membership service. Gloo uses the same links.

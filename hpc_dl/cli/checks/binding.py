@@ -13,7 +13,7 @@ from hpc_dl.core.text import ranges
 THREAD_VARIABLES = ("OMP_NUM_THREADS", "MKL_NUM_THREADS", "OPENBLAS_NUM_THREADS")
 
 
-class Binding(NamedTuple):
+class CoreBinding(NamedTuple):
     """A rank's CPU binding and number of compute threads."""
 
     mask: int
@@ -27,7 +27,7 @@ class Binding(NamedTuple):
     """The variable that sets ``threads``, or an empty string for the default of one per core."""
 
 
-def inspect_binding(environ: Mapping[str, str] = os.environ) -> Binding:
+def inspect_binding(environ: Mapping[str, str] = os.environ) -> CoreBinding:
     """Return this rank's binding. Call it before a framework's OpenMP runtime can change it."""
     cores = resources.cores()
     # OpenMP accepts a list, with one number for each level of nesting.
@@ -36,7 +36,7 @@ def inspect_binding(environ: Mapping[str, str] = os.environ) -> Binding:
     threads, variable = max(counts, default=(cores, ""))
     with ThreadPoolExecutor(1) as pool:  # Affinity is per thread, so this one's stays as it is.
         allowed = pool.submit(_widest_mask).result()
-    return Binding(_mask(), allowed, cores, threads, variable)
+    return CoreBinding(_mask(), allowed, cores, threads, variable)
 
 
 def _mask() -> int:
@@ -50,7 +50,7 @@ def _widest_mask() -> int:
     return _mask()
 
 
-def check_binding(ranks: Sequence[Binding]) -> tuple[str, bool]:
+def check_binding(ranks: Sequence[CoreBinding]) -> tuple[str, bool]:
     """Return a message if a node's ranks are crowded onto some cores, and whether it is severe.
 
     Ranks may share a mask that has a core for each of them, as unbound ranks do. It is severe if
@@ -75,7 +75,7 @@ def check_binding(ranks: Sequence[Binding]) -> tuple[str, bool]:
     return "", False
 
 
-def check_threads(ranks: Sequence[Binding]) -> str:
+def check_threads(ranks: Sequence[CoreBinding]) -> str:
     """Return a message if a node's ranks start more compute threads than they have cores."""
     for mask, members in _overlapping(ranks).items():
         group = [ranks[member] for member in members]
@@ -94,7 +94,7 @@ def check_threads(ranks: Sequence[Binding]) -> str:
     return ""
 
 
-def _overlapping(ranks: Sequence[Binding]) -> dict[int, list[int]]:
+def _overlapping(ranks: Sequence[CoreBinding]) -> dict[int, list[int]]:
     """Group the local ranks whose masks overlap, by the union of their masks."""
     groups: dict[int, list[int]] = {}
     for number, rank in enumerate(ranks):

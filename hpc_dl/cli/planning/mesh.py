@@ -103,9 +103,9 @@ def mesh_layouts(
 def _outer(model: Transformer, degrees: Layout, stage: int) -> float:
     """Return the parameters outside the blocks that a rank of a stage has before FSDP."""
     is_first, is_last = stage == 0, stage == degrees.pipeline - 1
-    params = model.embedding * is_first + model.head * (
-        is_last and not (is_first and model.is_tied)
-    )
+    params = model.embedding if is_first else 0.0
+    if is_last and not (is_first and model.is_tied):
+        params += model.head
     return params / (1 if model.vocabulary % degrees.tensor else degrees.tensor)
 
 
@@ -131,7 +131,9 @@ def _score_bytes(training: Training) -> tuple[float, float]:
     model, element = training.model, training.element
     scores = model.unfused_heads * training.context
     # The softmax is computed in float32, and then cast.
-    saved = MASTER + element * (element != MASTER) + element * model.caps_scores
+    saved = MASTER if element == MASTER else MASTER + element
+    if model.caps_scores:
+        saved += element
     return scores * saved, scores * 2 * MASTER
 
 
@@ -147,10 +149,11 @@ def _moments(training: Training, layout: MeshLayout, stage: int) -> Iterator[Mem
     frozen = element * (layers * (block - trained) + outer - trained_outer) / degrees.shard
     # The first stage updates tied embeddings, and the last has only a copy.
     is_copy = model.is_tied and is_last and stage > 0
-    states = (masters - MASTER * trained_outer / degrees.shard * is_copy) * training.states
+    not_updated = MASTER * trained_outer / degrees.shard if is_copy else 0.0
+    states = (masters - not_updated) * training.states
     # Earlier micro-batches have left their gradients.
     early = masters if layout.microbatches > 1 else 0.0
-    state = masters / MASTER * training.kept * (degrees.replicas > 1)
+    state = masters / MASTER * training.kept if degrees.replicas > 1 else 0.0
     if training.compression != "none" and degrees.replicas > 1:
         state += early  # The compression hook sums the micro-batches in a buffer of its own.
 
@@ -167,12 +170,12 @@ def _moments(training: Training, layout: MeshLayout, stage: int) -> Iterator[Mem
     all_saved = others + tokens * layers * saved
     # A block's backward needs its activations again, and the gradients of its widest ones.
     widest = max(element * model.split_over(degrees.tensor) / 3, score_gradients)
-    working = tokens * (per_block * layout.checkpointing + widest)
+    working = tokens * (per_block + widest if layout.checkpointing else widest)
 
     uses_fsdp = math.prod(degrees[1:]) > 1 or element != MASTER
     # A pipeline keeps its blocks gathered. Otherwise FSDP holds a block and prefetches the next.
     held = layers if degrees.pipeline > 1 else min(2, layers)
-    gathered = element * (outer + held * block) * uses_fsdp
+    gathered = element * (outer + held * block) if uses_fsdp else 0.0
     # A unit's full gradients, and the float32 inputs of its reduce-scatter and the previous one.
     reducing = (element + 2 * MASTER) * trained if uses_fsdp else 0.0
 
@@ -180,10 +183,11 @@ def _moments(training: Training, layout: MeshLayout, stage: int) -> Iterator[Mem
         return MemoryUse(masters + frozen, gradients, states, buffers + state, activations)
 
     # The previous micro-batch's last reduce-scatter keeps its input until the next one starts.
-    previous = MASTER * trained_outer * (uses_fsdp and layout.microbatches > 1)
-    head = element * model.head / degrees.tensor * (is_last and not model.adapter)
+    previous = MASTER * trained_outer if uses_fsdp and layout.microbatches > 1 else 0.0
+    head = element * model.head / degrees.tensor if is_last and not model.adapter else 0.0
     if is_last:
-        before = element * (outer + (held if degrees.pipeline > 1 else 1) * block) * uses_fsdp
+        blocks = held if degrees.pipeline > 1 else 1
+        before = element * (outer + blocks * block) if uses_fsdp else 0.0
         final = tokens * (2 * element * model.width + 4 * model.in_float32 / 2)
         loss = _loss_bytes(model, tokens, degrees.tensor)
         yield use(early, before + previous, all_saved + final + loss)
@@ -191,8 +195,11 @@ def _moments(training: Training, layout: MeshLayout, stage: int) -> Iterator[Mem
     yield use(masters, gathered + head + reducing, others)
     # The root is reduced last. Its result is added to the gradients of earlier micro-batches.
     at_end = (element + MASTER) * trained_outer + MASTER * trained + previous / degrees.shard
-    at_end = at_end if uses_fsdp else head * model.is_tied
-    yield use(masters, at_end + element * held * block * (degrees.pipeline > 1) * uses_fsdp, others)
+    if not uses_fsdp:
+        at_end = head if model.is_tied else 0.0
+    elif degrees.pipeline > 1:
+        at_end += element * held * block
+    yield use(masters, at_end, others)
 
 
 def _replicated_moments(training: Training, layout: MeshLayout) -> Iterator[MemoryUse]:
@@ -200,22 +207,24 @@ def _replicated_moments(training: Training, layout: MeshLayout) -> Iterator[Memo
     model, element = training.model, training.element
     trained = model.layers * model.adapter or model.params
     masters, is_cast = MASTER * trained, element != MASTER
-    weights = masters + element * model.params * bool(model.adapter)
+    weights = masters + element * model.params if model.adapter else masters
     # Backward needs the copies that autocast has made of the weights.
-    copies = element * (trained - model.embedding * (not model.adapter)) * is_cast
-    buffers = copies + trained * training.kept * (layout.degrees.replicas > 1)
+    cast = trained if model.adapter else trained - model.embedding
+    buffers = element * cast if is_cast else 0.0
+    if layout.degrees.replicas > 1:
+        buffers += trained * training.kept
 
     tokens = layout.sequences * training.context
     stream = element if model.adapter else MASTER  # The residuals have the embedding's dtype.
-    per_block = element * (model.replicated + model.split + model.copies * is_cast)
+    per_block = element * (model.replicated + model.split + (model.copies if is_cast else 0))
     scores, score_gradients = _score_bytes(training)
     per_block += (4 + stream - element) * model.in_float32 + scores
     saved = tokens * model.layers * (stream * model.width if layout.checkpointing else per_block)
     final = tokens * ((stream + element) * model.width + 4 * model.in_float32 / 2)
     widest = max(element * model.split / 3, score_gradients)
-    working = tokens * (per_block * layout.checkpointing + widest)
+    working = tokens * (per_block + widest if layout.checkpointing else widest)
     # The gradients stay in their buckets, beside which backward produces new ones.
-    head = MASTER * model.head * (not model.adapter)
+    head = 0.0 if model.adapter else MASTER * model.head
     for extra, activations in ((head, final + _loss_bytes(model, tokens, 1)), (0.0, working)):
         states = masters * training.states
         yield MemoryUse(weights, masters, states, buffers + extra, saved + activations)
@@ -243,8 +252,8 @@ def mesh_step(training: Training, layout: MeshLayout, cluster: Cluster) -> Predi
     if layout.sequences * training.context * model.vocabulary <= MOST_WHOLE:
         activations += model.vocabulary
     in_layers = ring(tokens * activations * element, tensor, 1, 0)
-    passed = 4 * tokens * model.width * element * (stages > 1)  # Halved by a ring of two.
-    between = ring(passed, 2, tensor * shard * stages // 2 or 1, 2 * count * (stages > 1))
+    passed = 4 * tokens * model.width * element if stages > 1 else 0  # Halved by a ring of two.
+    between = ring(passed, 2, tensor * shard * stages // 2 or 1, 2 * count if stages > 1 else 0)
     gathers = 1 if stages > 1 else 2 * count
     nbytes = params * gathers * element + trained * count * MASTER
     sharded = ring(nbytes, shard, tensor, (gathers + count) * layers)

@@ -60,7 +60,7 @@ class Transformer(NamedTuple):
     @property
     def params(self) -> float:
         """The number of parameters."""
-        return self.layers * self.block + self.embedding + self.head * (not self.is_tied)
+        return self.layers * self.block + self.embedding + (0 if self.is_tied else self.head)
 
     def flops(self, context: float) -> float:
         """Return the FLOPs of forward and backward for one token."""
@@ -169,9 +169,10 @@ def describe(model: Any, lora: int | None = None) -> Transformer:
             continue
         if (per_head := {"q_norm": queries, "k_norm": keys}.get(name.rpartition(".")[2])) is None:
             replicated += 2 * width  # Its output, and its input or the normalized input.
-            in_float32 += width * ("RMS" in type(module).__name__)
-            if lora and "RMS" in type(module).__name__:
-                replicated -= width  # Only the gradient of its weight needs the normalized input.
+            if "RMS" in type(module).__name__:
+                in_float32 += width
+                if lora:  # Only the gradient of its weight needs the normalized input.
+                    replicated -= width
         else:
             split += 2.5 * per_head
 
@@ -222,7 +223,7 @@ def describe(model: Any, lora: int | None = None) -> Transformer:
         entry("max_position_embeddings") or None,
         adapter,
         copies,
-        heads * (config._attn_implementation == "eager" and bool(entry("num_attention_heads"))),
+        heads if config._attn_implementation == "eager" and entry("num_attention_heads") else 0,
         bool(entry("attn_logit_softcapping")),
         gathered,
     )

@@ -17,10 +17,11 @@ from typing import Any, NamedTuple
 
 from hpc_dl.core.files import replace_file
 from hpc_dl.core.programs import git
+from hpc_dl.core.run_identity import SUBMIT as SUBMIT
 from hpc_dl.errors import DataError, OptionError
 from hpc_dl.launch.slurm.supervisor import Ending, read_ending
 
-SUBMIT, SCRIPT, LOG, ENVIRONMENT = "submit.json", "job.sbatch", "job.log", "environment.txt"
+SCRIPT, LOG, ENVIRONMENT = "job.sbatch", "job.log", "environment.txt"
 
 
 @dataclass(frozen=True)

@@ -86,7 +86,8 @@ class Move:
                 return value
             if target.is_relative_to(self._folder):
                 target = target.relative_to(self._folder)
-        new = f"{value.removesuffix(path)}{target}{'/' * path.endswith('/')}"
+        slash = "/" if path.endswith("/") else ""
+        new = f"{value.removesuffix(path)}{target}{slash}"
         self._warn(f"{value} leads into the run's former directory, so the job gets {new} instead")
         return new
 

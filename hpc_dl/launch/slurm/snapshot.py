@@ -47,7 +47,7 @@ _INDEX = "index"
 
 
 @dataclass
-class Selection:
+class SelectedFiles:
     """The content of a snapshot. `mirror.Snapshot` describes the fields.
 
     Args:
@@ -76,7 +76,9 @@ class _TooLargeError(Exception):
     """A directory exceeds a limit, which is the message."""
 
 
-def select(command: Sequence[str], with_configuration: bool, is_shell: bool = False) -> Selection:
+def select(
+    command: Sequence[str], with_configuration: bool, is_shell: bool = False
+) -> SelectedFiles:
     """Select the files of the project that a command runs from the working directory.
 
     Args:
@@ -86,7 +88,7 @@ def select(command: Sequence[str], with_configuration: bool, is_shell: bool = Fa
             ``rm -r``, ``mv`` and ``find`` would act on a mirror's links instead of their targets.
     """
     script = None if command[0] == "-m" else Path(command[0])
-    chosen = Selection(enters=not is_shell)
+    chosen = SelectedFiles(enters=not is_shell)
     if script is not None:
         chosen.add(script.parent.resolve() / script.name)
     # The worker has imported parts of hpc_dl before it enters the mirror.
@@ -102,7 +104,7 @@ def select(command: Sequence[str], with_configuration: bool, is_shell: bool = Fa
                 "and outputs in .gitignore, or pass --no-snapshot"
             )
             if not number:  # An old script might not work with new modules.
-                return Selection(warnings=chosen.warnings)
+                return SelectedFiles(warnings=chosen.warnings)
         else:
             done, chosen = visited, found
             chosen.roots.append(root)
@@ -118,7 +120,7 @@ def select(command: Sequence[str], with_configuration: bool, is_shell: bool = Fa
     return chosen
 
 
-def _add_argument(word: str, chosen: Selection, with_configuration: bool) -> None:
+def _add_argument(word: str, chosen: SelectedFiles, with_configuration: bool) -> None:
     """Copy the file that an argument names if it is a configuration, and otherwise watch it."""
     if not (os.path.isfile(word) and os.access(word, os.R_OK)):
         return
@@ -167,7 +169,7 @@ def _editable() -> Iterator[str]:
                 yield unquote(urlsplit(origin["url"]).path)
 
 
-def _walk(root: Path, visited: set[Path], found: Selection, with_configuration: bool) -> None:
+def _walk(root: Path, visited: set[Path], found: SelectedFiles, with_configuration: bool) -> None:
     """Add the files below a directory to ``found``, and its directories to ``visited``."""
     if root in visited:
         return
@@ -251,7 +253,7 @@ def _is_configuration(path: Path, root: Path, is_beside_code: bool) -> bool:
     return is_named or not folders.isdisjoint(("conf", "config", "configs"))
 
 
-def write(chosen: Selection, folder: Path) -> None:
+def write(chosen: SelectedFiles, folder: Path) -> None:
     """Copy files into a new snapshot, which only its owner can read."""
     folder.mkdir(mode=0o700)
     records = [("cwd", str(chosen.cwd), "enters" if chosen.enters else "")]

@@ -22,6 +22,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from hpc_dl.core.files import replace_file
+from hpc_dl.core.framework_variables import LAUNCH_ADDRESS
+from hpc_dl.core.launcher_env import RUN_DIR, SUPERVISOR
 from hpc_dl.core.programs import program_output
 from hpc_dl.core.resources import raise_open_file_limit
 from hpc_dl.errors import HpcDlError
@@ -59,7 +61,7 @@ class Staging:
         self._waiting: int | None = waiting
         self._copies = wrapper.Copies(options.data or "")
         self._groups = _node_groups(run, options.elastic > 0)
-        self._address = os.environ.get("HPC_DL_LAUNCH_ADDRESS", "")
+        self._address = os.environ.get(LAUNCH_ADDRESS, "")
         self._nodes = AgentConnections(
             [name for group in self._groups for name in group], self._address
         )
@@ -70,7 +72,7 @@ class Staging:
 
     def run(self) -> None:
         """Stage, then wait until the supervisor reports the job's outcome or exits."""
-        parent = int(os.environ["HPC_DL_SUPERVISOR"])
+        parent = int(os.environ[SUPERVISOR])
         name = f"hpc-dl-staging-{secrets.token_hex(16)}"
         with socket.socket(socket.AF_UNIX) as listener:
             listener.bind("\0" + name)
@@ -306,7 +308,7 @@ def _parse(arguments: Sequence[str]) -> argparse.Namespace:
 
 def main(arguments: Sequence[str]) -> int:
     """Start staging, and return an exit code once the ranks can start, with or without copies."""
-    options, run = _parse(arguments), Path(os.environ["HPC_DL_RUN_DIR"])
+    options, run = _parse(arguments), Path(os.environ[RUN_DIR])
     try:
         extended_timeout(0.0)
     except ValueError as error:

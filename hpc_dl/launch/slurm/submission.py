@@ -77,7 +77,7 @@ class Submission:
     record: Record
     grow_script: str = ""
     warnings: Sequence[str] = ()
-    files: snapshot.Selection | None = None
+    files: snapshot.SelectedFiles | None = None
 
 
 def prepare(
@@ -119,8 +119,7 @@ def prepare(
     has_snapshot = resumed and settings.snapshot and (run / snapshot.FOLDER).exists()
     if not has_snapshot:
         wanted = submitted and settings.snapshot and "snapshot_folder" in used_settings(template)
-        values = [word for task in tasks for word in record.task_arguments(task)]
-        chosen = _check_code([*command, *dict.fromkeys(values)], settings, wanted, resumed)
+        chosen = _check_code(command, tasks, settings, wanted, resumed)
         files = chosen if chosen.files else None
         warnings += chosen.warnings
     log = log_name(run, record.LOG if template != "array" else "%a.log")
@@ -202,13 +201,20 @@ def _settings(
 
 
 def _check_code(
-    command: Sequence[str], settings: Settings, wants_snapshot: bool, resumed: bool
-) -> snapshot.Selection:
+    command: Sequence[str],
+    tasks: Sequence[Mapping[str, str]],
+    settings: Settings,
+    wants_snapshot: bool,
+    resumed: bool,
+) -> snapshot.SelectedFiles:
     """Check that a command can run, and select the files for its snapshot if one is wanted."""
+    # The arguments of a sweep's tasks may name configuration files too.
+    values = (word for task in tasks for word in record.task_arguments(task))
+    command = [*command, *dict.fromkeys(values)]
     doubt = check_command(command, settings)
     # A shell script, or a job that runs before this one, may write configuration files unseen.
     is_written = settings.shell_per or (settings.dependency and not resumed)
-    chosen = snapshot.Selection()
+    chosen = snapshot.SelectedFiles()
     if wants_snapshot:
         chosen = snapshot.select(command, not is_written, bool(settings.shell_per))
     return replace(chosen, warnings=[*filter(None, [doubt]), *chosen.warnings])
@@ -305,9 +311,10 @@ def resume(
                 variables.write(changes.replace(variables.FILE), stored)
         if update_code and (run / snapshot.FOLDER).exists():
             with _in_folder(saved.folder):
-                values = [word for task in saved.tasks for word in record.task_arguments(task)]
-                command = [*saved.command, *arguments, *dict.fromkeys(values)]
-                chosen = _check_code(command, merge(saved.settings), True, True)
+                command, settings = [*saved.command, *arguments], merge(saved.settings)
+                chosen = _check_code(
+                    command, saved.tasks, settings, wants_snapshot=True, resumed=True
+                )
             snapshot.write(chosen, changes.replace(snapshot.FOLDER))
             # That of an earlier release would provide no mirror.
             shutil.copyfile(supervisor.__file__, changes.replace(SUPERVISOR))

@@ -421,7 +421,8 @@ class Evidence:
     def saves(self, event: str) -> str:
         """Return the text of the resume guard's last event of a kind, or an empty string."""
         records = read_lines(self._saves, self._saves_offset)
-        return ([""] + [str(one.get("text")) for one in records if one.get("event") == event])[-1]
+        texts = [str(one.get("text")) for one in records if one.get("event") == event]
+        return texts[-1] if texts else ""
 
     def has_progress(self, since: int) -> bool:
         """Return whether the job has saved, and has not started from scratch to do so.
@@ -567,7 +568,8 @@ def decide(ending: Ending, restarts: Restarts) -> Decision:
             return Decision(END, reason, ending.code)
         reason += " after a save"
     if restarts.unsaved >= MAX_UNSAVED_STARTS:
-        return Decision(END, f"{reason}; giving up after five starts in a row without a checkpoint")
+        limit = f"giving up after {MAX_UNSAVED_STARTS} starts in a row without a checkpoint"
+        return Decision(END, f"{reason}; {limit}")
     if restarts.used >= restarts.allowed:
         return Decision(
             END, f"{reason}; not requeued, because the limit is {restarts.allowed} restarts"
@@ -703,7 +705,7 @@ class Supervisor:
         return subprocess.Popen(
             ["bash", self.options.script],
             env=dict(self.environ, **own, **variables),
-            preexec_fn=lambda: signal.pthread_sigmask(signal.SIG_UNBLOCK, SIGNALS) and None,
+            preexec_fn=lambda: signal.pthread_sigmask(signal.SIG_UNBLOCK, SIGNALS),
             **options,
         )
 
@@ -946,7 +948,10 @@ class Supervisor:
         recoveries = 0
         for entry in read_lines(os.path.join(run, RESTARTS)):  # `hpc-dl resume` starts afresh.
             action = entry.get("action")
-            recoveries = 0 if action == END else recoveries + (action == RESTART)
+            if action == END:
+                recoveries = 0
+            elif action == RESTART:
+                recoveries += 1
         decision = decide_recovery(failure, faulty, exit_code, restarts, recoveries)
         # A signal may have arrived during the check.
         is_ending = bool(signal.sigpending() & {signal.SIGUSR1, signal.SIGTERM})
@@ -1112,9 +1117,13 @@ def job_state(job: str) -> JobState:
     shown = call("scontrol", "--oneliner", "show", "job", job) or ""
     signs = (r"JobState=\S*COMPLETING", "Reason=TimeLimit", r"PreemptTime=\d")
     ending, timed_out, preempted = (re.search(sign, shown) is not None for sign in signs)
-    return JobState(
-        ending, timed_out, preempted, int(re.findall(r"Restarts=(\d+)|$", shown)[0] or 0)
-    )
+    return JobState(ending, timed_out, preempted, number_after("Restarts", shown, 0))
+
+
+def number_after(name: str, shown: str, default: int) -> int:
+    """Return the value of ``NAME=NUMBER`` in the output of scontrol."""
+    found = re.search(name + r" *= *(\d+)", shown)
+    return int(found[1]) if found else default
 
 
 def slurm_requeues(environ: MutableMapping[str, str]) -> bool:
@@ -1144,7 +1153,7 @@ def is_near_requeue_limit(restarts: int) -> bool:
     assumed to be in it. There must be room for this requeue, and for the one at the job's end.
     """
     config = call("scontrol", "show", "config") or ""
-    limit = int(re.findall(r"MaxBatchRequeue *= *(\d+)|$", config)[0] or 5)
+    limit = number_after("MaxBatchRequeue", config, 5)
     return 1 + restarts + 2 > limit
 
 
@@ -1179,7 +1188,7 @@ def find_lost_nodes(nodes: str, known: Sequence[str] = ()) -> List[str]:
     If most nodes are unreachable, the network is at fault, and no node is reported.
     """
     config = call("scontrol", "show", "config") or ""
-    port = int(re.findall(r"SlurmdPort *= *(\d+)|$", config)[0] or 6818)
+    port = number_after("SlurmdPort", config, 6818)
     shown = call("scontrol", "--oneliner", "show", "node", nodes) or ""
     found = re.findall(r"^NodeName=(\S+) .*?NodeAddr=(\S+)", shown, re.MULTILINE)
     found = [node for node in found if node[0] not in known]
@@ -1211,7 +1220,8 @@ def call(*command: str) -> Optional[str]:
         output = try_call(*command)
         if output is not None:
             return output
-        refusals += try_call("scontrol", "ping") is not None
+        if try_call("scontrol", "ping") is not None:
+            refusals += 1
         if refusals == 3:
             return None
         time.sleep(10)

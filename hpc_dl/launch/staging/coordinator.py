@@ -188,9 +188,8 @@ class Coordinator:
                 part.failed.clear()
             part.active = [name for name in part.active if name not in reused]
             most = max((copied[name]["copied"] for name in part.active), default=0)
-            self._report(
-                part, f"{'up to ' * bool(partial)}{size_text(most)} copied to", where, copied
-            )
+            amount = f"up to {size_text(most)}" if partial else size_text(most)
+            self._report(part, f"{amount} copied to", where, copied)
 
     @contextmanager
     def _part(self, name: str, names: Sequence[str]) -> Iterator[StagingTransfer]:

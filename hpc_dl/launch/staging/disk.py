@@ -12,8 +12,10 @@ from pathlib import Path
 from hpc_dl.core import resources
 from hpc_dl.launch.staging.listing import size_text
 
+#: The node-local directory that the site profile names.
+SCRATCH = "HPC_DL_SCRATCH"
 #: Variables that name a node-local directory. The first one that is set is used.
-_VARIABLES = ("HPC_DL_SCRATCH", "SLURM_TMPDIR", "TMPDIR")
+_VARIABLES = (SCRATCH, "SLURM_TMPDIR", "TMPDIR")
 _SHARED = {"beegfs", "ceph", "cifs", "dvs", "fuse.sshfs", "gpfs", "lustre", "nfs", "nfs4", "panfs"}
 #: Space left free for the training run: this many bytes, or this fraction of a small disk.
 _RESERVE_BYTES, _RESERVE_PART = 2e9, 0.1

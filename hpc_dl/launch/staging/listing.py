@@ -55,7 +55,7 @@ class StagingListing(NamedTuple):
 
 
 def walk(
-    top: Path, follow_links: bool, wanted: Callable[[str], bool] = bool
+    top: Path, follow_links: bool, wanted: Callable[[str], bool] | None = None
 ) -> tuple[list[File], list[str]]:
     """Return all entries below a directory, sorted by path, and the paths that cannot be copied.
 
@@ -64,7 +64,8 @@ def walk(
     Args:
         top: The directory.
         follow_links: List the target of each link instead of the link.
-        wanted: Returns whether to include a relative path and everything below it.
+        wanted: Returns whether to include a relative path and everything below it. By
+            default, all are included.
 
     Raises:
         OSError: A directory cannot be read.
@@ -77,7 +78,7 @@ def walk(
         with os.scandir(top / folder[0]) as entries:
             for entry in entries:
                 path = os.path.join(folder[0], entry.name)
-                if not wanted(path):
+                if wanted is not None and not wanted(path):
                     continue
                 try:
                     state = entry.stat(follow_symlinks=follow_links)

@@ -9,7 +9,7 @@ import pytest
 from hpc_dl.cli import preflight
 from hpc_dl.cli.checks import backend, bandwidth, nccl, sums
 from hpc_dl.cli.checks.backend import Backend, backend_of_script, backend_of_source, resolve
-from hpc_dl.cli.checks.binding import Binding, check_binding, check_threads, inspect_binding
+from hpc_dl.cli.checks.binding import CoreBinding, check_binding, check_threads, inspect_binding
 from hpc_dl.cli.checks.findings import Findings
 from hpc_dl.cli.checks.nodes import RankReport
 from hpc_dl.cli.preflight import Options, check_network, check_nodes
@@ -83,8 +83,10 @@ def test_the_choice_depends_on_the_installation_and_not_on_the_gpus(
     assert resolve(Backend(), on_gpus=False, fault_tolerant=False).spec == "auto"
 
 
-def bound(*masks: int, threads: int = 1, allowed: int = 0xFF) -> list[Binding]:
-    return [Binding(mask, allowed, mask.bit_count(), threads, "OMP_NUM_THREADS") for mask in masks]
+def bound(*masks: int, threads: int = 1, allowed: int = 0xFF) -> list[CoreBinding]:
+    return [
+        CoreBinding(mask, allowed, mask.bit_count(), threads, "OMP_NUM_THREADS") for mask in masks
+    ]
 
 
 @pytest.mark.parametrize(
@@ -102,7 +104,7 @@ def bound(*masks: int, threads: int = 1, allowed: int = 0xFF) -> list[Binding]:
     ],
 )
 def test_binding_and_threads(
-    ranks: list[Binding], binding: str, severe: bool, threads: str
+    ranks: list[CoreBinding], binding: str, severe: bool, threads: str
 ) -> None:
     message, is_severe = check_binding(ranks)
     assert (binding in message, bool(message), is_severe) == (True, bool(binding), severe)

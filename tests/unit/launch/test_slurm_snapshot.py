@@ -15,9 +15,10 @@ from unittest.mock import Mock
 
 import pytest
 
+from hpc_dl.core import retries
 from hpc_dl.health.instrumentation import FileEvent, observed
 from hpc_dl.launch import mirror, mirror_keeper
-from hpc_dl.launch.mirror import Snapshot
+from hpc_dl.launch.mirror import TRANSIENT, Snapshot
 from hpc_dl.launch.resume_guard import ResumeGuard
 from hpc_dl.launch.slurm import record, snapshot
 from hpc_dl.launch.slurm.submission import submit_environment
@@ -728,3 +729,7 @@ def test_the_mirror_is_built_through_a_brief_fault(
     run = project / "run"
     keeper = mirror_keeper.prepare(str(run), str(run / snapshot.FOLDER))
     assert (faults, Path(f"{keeper.mirror.top}{project}/train.py").read_text()) == ([], "v1")
+
+
+def test_the_mirror_waits_for_the_same_faults_as_the_package() -> None:
+    assert set(TRANSIENT) == retries._TRANSIENT

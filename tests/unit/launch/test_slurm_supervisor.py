@@ -82,7 +82,7 @@ def test_a_job_ends_with_its_script(
         (
             Restarts(unsaved=5),
             END,
-            "lost n2; giving up after five starts in a row without a checkpoint",
+            "lost n2; giving up after 5 starts in a row without a checkpoint",
         ),
         (Restarts(used=2, allowed=3), REQUEUE, "lost n2"),
         (
@@ -236,7 +236,7 @@ def test_a_job_that_could_not_save_in_time_is_requeued(job: Job) -> None:
         assert ended.reason == "reached its time limit before it had saved; requeued"
         assert "scontrol requeue 7" in ended.calls
     assert (
-        "giving up after five starts in a row without a checkpoint"
+        "giving up after 5 starts in a row without a checkpoint"
         in job.start(IGNORES_SIGNALS).reason
     )
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from hpc_dl.observe import tracker_process, trackers
-from hpc_dl.observe.tracker_process import Entry, deliver
+from hpc_dl.observe.tracker_process import TrackerEntry, deliver
 from hpc_dl.observe.trackers import Trackers
 
 TRACKERS = """
@@ -98,13 +98,13 @@ def test_records_are_kept_while_a_tracker_fails(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(tracker_process, "FIRST_PAUSE", 1e-6)
-    arrived: queue.SimpleQueue[Entry] = queue.SimpleQueue()
+    arrived: queue.SimpleQueue[TrackerEntry] = queue.SimpleQueue()
     has_ended, written, failures = threading.Event(), [], [2, 3, 4]
 
     class Flaky:
-        def write(self, entries: Sequence[Entry]) -> None:
+        def write(self, entries: Sequence[TrackerEntry]) -> None:
             if failures:
-                arrived.put(Entry(failures.pop(0), 0.0, {}))
+                arrived.put(TrackerEntry(failures.pop(0), 0.0, {}))
                 raise ConnectionError("no answer")
             written.extend(entry.step for entry in entries)
             has_ended.set()
@@ -112,7 +112,7 @@ def test_records_are_kept_while_a_tracker_fails(
         def close(self) -> None:
             written.append(-1)
 
-    arrived.put(Entry(1, 0.0, {}))
+    arrived.put(TrackerEntry(1, 0.0, {}))
     deliver("test", Flaky, arrived, has_ended)
     assert written == [1, 2, 3, 4, -1]
     assert capsys.readouterr().err.count("failed (no answer)") == 1
