@@ -444,7 +444,7 @@ def test_a_tour_of_the_life_of_a_run() -> None:
 
 @pytest.mark.timeout(900)
 def test_drawn_lives_of_runs() -> None:
-    totals = explore(RunLife, examples=3, steps=12)
+    totals = explore(RunLife, examples=6, steps=12)
     continued = {event for event in totals if event.startswith("continued after")}
     assert totals["starts"] >= 8
     assert len(continued) >= 3, continued
