@@ -299,6 +299,10 @@ class _Distributed(SharedParamGroups):
 
     def synchronize(self) -> None:
         """Finish reducing the gradients, so that they can be clipped or inspected."""
+        synchronizer = self._synchronizer
+        is_reduced = synchronizer.synchronized and not synchronizer.has_gradients()
+        if is_reduced and synchronizer.sharded is not None:
+            return  # Sharded gradients cannot be reduced again.
         self._synchronize(in_step=False)
 
     def _synchronize(self, in_step: bool) -> None:

@@ -308,7 +308,9 @@ class ShardedReduction(GradientReduction):
 
     def reduce(self, hooked: Collection[torch.Tensor], incomplete: bool) -> bool:
         """Reduce the remaining buckets, wait for all, and attach the gradients to the shards."""
+        is_repeated = False
         if not self._complete:
+            is_repeated = any(p.grad is self._visible[p] for p in self._order)
             self._begin()
         begin = time.perf_counter()
         self._finish_buckets()
@@ -322,6 +324,12 @@ class ShardedReduction(GradientReduction):
         self._steps += 1
         self._adopt_order()
         self._begin_pass()
+        if is_repeated and not self._added:  # The zeros of this pass have replaced the shards.
+            raise UnsupportedError(
+                "no rank has called backward() since the gradients were last used or discarded, "
+                "and a sharded optimizer (shard=...) cannot use them again. Call zero_grad() "
+                "before a step that has no gradients"
+            )
         return any_incomplete
 
     def _agree_on_flags(self, incomplete: bool, joins: bool = False) -> bool:
