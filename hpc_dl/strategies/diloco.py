@@ -241,7 +241,6 @@ class OuterRunner(GlobalModelRunner):
             final += self._send_and_merge(index, leaving=True).all_left
             index = (index + 1) % count
         self._phase = 0
-        self.model.assign(self.common)
 
     # --- one fragment's round ---------------------------------------------------------
 

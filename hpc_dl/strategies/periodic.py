@@ -135,7 +135,10 @@ class Periodic(GlobalModelRunner):
         """Take part in the rounds of the ranks that still train, until none does."""
         while not self._run_round(leaving=True).all_left:
             pass
-        self.model.assign(self.common)
+        # The default merge has left this rank at the global model. If its weights differ, the
+        # script has set them since the last round, and they must not be lost.
+        if type(self).merge is not Periodic.merge:
+            self.model.assign(self.common)
 
     def _run_round(self, leaving: bool) -> AverageResult:
         weights = self.model.weights()

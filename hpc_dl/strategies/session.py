@@ -196,6 +196,11 @@ class StrategySession:
         """Schedule ``finish`` for shutdown, because other ranks may still be training then."""
         self._unfinished.setdefault(self._key, lambda: self.finish(model))
 
+    def finish_through(self, finish: Callable[[], object]) -> None:
+        """Let shutdown call the adapter's ``finish``, which has a loaded state to hand over."""
+        if self._key in self._unfinished:
+            self._unfinished[self._key] = finish
+
     def restart(self, model: Model) -> "StrategySession":
         """End a training period, and return a new session for a different set of parameters.
 
@@ -207,7 +212,7 @@ class StrategySession:
         Raises:
             OptionError: The optimizer state is on servers, and would be lost.
         """
-        if self._runner is None:
+        if not self.is_started:
             return self
         if self.strategy.optimizer is not Place.WORKER and self._group.comm.size > 1:
             raise OptionError(
@@ -257,6 +262,8 @@ class StrategySession:
         """Return the steps of a strategy with a global model, including those before restarts."""
         if isinstance(self._runner, GlobalModelRunner):
             return self._runner.earlier_steps + self._runner.steps
+        if type(self._runner) is SingleRank:
+            return self._earlier_steps + self._runner.traffic().steps
         return self._earlier_steps
 
     def _apply_global_state(self, runner: StrategyRunner) -> None:
@@ -525,27 +532,50 @@ class StrategySession:
             running.pop(GLOBAL_WEIGHTS, None)
         return {**running, **self._loaded_global}
 
+    def stop(self) -> None:
+        """Drop the runner and its round, so that the next step starts from a loaded state."""
+        if isinstance(self._runner, GlobalModelRunner):
+            self._runner.drop_residuals()  # This waits for a fragment in transit.
+        self._past, self._runner, self._device_model = self.traffic(), None, None
+        self._loaded, self._loaded_global, self._has_new_rank_state = {}, {}, False
+        self.finished, self._earlier_steps = True, 0
+
+    def is_current(self, state: Mapping[str, Flat], steps: int) -> bool:
+        """Return whether a global state is that of the current round. Equal on all ranks.
+
+        Args:
+            state: A result of ``global_state``.
+            steps: The result of ``steps_so_far`` when the state was saved.
+        """
+        # Without a global model, only the step count tells the phase of post-local SGD. It may
+        # differ between the ranks after `finish`, so they cannot decide by it then.
+        has_phase = isinstance(self.strategy, PostLocal) and GLOBAL_WEIGHTS not in state
+        is_other_phase = has_phase and (self.finished or steps != self.steps_so_far())
+        return not is_other_phase and are_equal(state, self.global_state())
+
+    def stop_unless_current(self, state: Mapping[str, Flat], steps: int) -> None:
+        """Stop the strategy if all ranks have loaded the global state of another round."""
+        runner = self._runner
+        if self._has_new_rank_state or self._is_outdated:
+            return
+        if not isinstance(runner, GlobalModelRunner) and type(runner) is not SingleRank:
+            return
+        if not self.is_current(state, steps):
+            self.stop()
+
     def load_global_state(
         self, state: Mapping[str, Flat], is_outdated: bool = False, steps: int = 0
     ) -> None:
         """Load a result of ``global_state`` just before a step or ``finish``.
-
-        A state without a global model was saved between two training periods, so loading it ends
-        the current one, and every rank must do so.
 
         Args:
             is_outdated: Whether the script has set the weights since it loaded this state. Unless
                 the ranks resume exactly, they then start from those instead of the global model.
             steps: The result of ``steps_so_far`` when the state was saved, if it is known.
         """
-        ends_period = GLOBAL_WEIGHTS in self.global_state() and GLOBAL_WEIGHTS not in state
-        is_replaced = self._has_new_rank_state or self._is_outdated
-        if isinstance(self._runner, GlobalModelRunner) and ends_period and not is_replaced:
-            self._runner.drop_residuals()  # This waits for a fragment in transit.
-            self._group.agree(CallSignature("average", f"{self._label}.load"))
-            self._past, self._runner, self.finished = self.traffic(), None, True
         self._loaded_global.update(state)
-        self._earlier_steps = steps or self._earlier_steps
+        if type(self._runner) is not SingleRank:  # That one has counted some of the steps.
+            self._earlier_steps = steps or self._earlier_steps
         if is_outdated and not self._loaded and (self._runner is None or self.finished):
             self._loaded_global.pop(GLOBAL_WEIGHTS, None)
 
@@ -588,6 +618,15 @@ class StrategySession:
             "started": self._runner is not None or bool(state),
         }
 
+    def resumes_exactly(self, saved: Mapping[str, Any]) -> bool:
+        """Return whether a per-rank state was saved with this world size and these options."""
+        return not self._is_outdated and saved_strategy(saved) == self._description
+
+    @property
+    def has_new_rank_state(self) -> bool:
+        """Whether a matching per-rank state was loaded since the last step."""
+        return self._has_new_rank_state
+
     def load_rank_states(self, states: Sequence[Mapping[str, Any]], rank: int, size: int) -> None:
         """Load per-rank state, if the world size and the strategy are unchanged.
 
@@ -595,27 +634,28 @@ class StrategySession:
         has none, and logs a warning.
 
         Raises:
-            OptionError: The strategy would have to restart, but has already taken steps.
+            OptionError: The strategy would have to restart, but has messages under way or servers.
         """
         self._loaded = {}
         if not states or self._is_outdated:  # An outdated strategy restarts anyway.
             return
         saved = states[rank if len(states) == size else 0]
         given = saved_strategy(saved) or "all-reduced gradients"
-        if given == self._description:
+        if self.resumes_exactly(saved):
+            # A rollback may return to before the first step.
+            if not saved.get("started", True) or type(self._runner) is SingleRank:
+                self.stop()
             self.finished, self._final_checksum = bool(saved["finished"]), saved.get("checksum")
             self._has_new_rank_state = True
-            if not saved.get("started", True):  # A rollback may return to before the first step.
-                self._past, self._runner, self._device_model = self.traffic(), None, None
-                self._earlier_steps = 0
             if self._runner is None:
                 self._loaded = saved["replica"]
             elif saved["replica"]:
                 self._runner.load_state_dict(saved["replica"])
             return
         mismatch = f"the checkpoint was saved with {given}, and this is {self._description}"
-        if self._runner is not None:
+        if not isinstance(self._runner, GlobalModelRunner | AllReduceRunner | SingleRank | None):
             raise OptionError(f"{mismatch}; load it before the first step")
+        self.stop()  # A rollback may return to the checkpoint of a run on another world size.
         own = saved["replica"] if saved_strategy(saved) else {}
         # Keras and earlier releases save the global state with each rank.
         keys = [OUTER_MOMENTUM] if saved.get("finished") else [GLOBAL_WEIGHTS, OUTER_MOMENTUM]
@@ -665,6 +705,13 @@ class NewRank(SingleRank):
         """
         self._group.confirm(True)
         return super().step(samples)
+
+
+def are_equal(one: Mapping[str, Flat], other: Mapping[str, Flat]) -> bool:
+    """Return whether two global states are equal, wherever their arrays are."""
+    return one.keys() == other.keys() and all(
+        np.array_equal(flat.to_host(one[key]), flat.to_host(other[key])) for key in one
+    )
 
 
 def saved_strategy(state: Mapping[str, Any]) -> str | None:

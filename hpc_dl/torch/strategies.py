@@ -10,6 +10,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
+from itertools import compress
 from typing import Any, NamedTuple, overload
 
 import numpy as np
@@ -33,7 +34,7 @@ from hpc_dl.strategies.allreduce import AllReduce
 from hpc_dl.strategies.flat import AcceleratorModel, Flat, ParameterAccess
 from hpc_dl.strategies.local_sgd import PostLocal
 from hpc_dl.strategies.periodic import GLOBAL_WEIGHTS, OUTER_MOMENTUM
-from hpc_dl.strategies.session import StrategySession
+from hpc_dl.strategies.session import StrategySession, are_equal
 from hpc_dl.sync import Saved, Traffic
 from hpc_dl.sync.optimizer_compression import warn_of_unused_state
 from hpc_dl.sync.reducer import BUCKET_BYTES, DEVICE_BUCKET_BYTES
@@ -67,6 +68,8 @@ _GLOBAL_KEYS = dict(zip((GLOBAL_WEIGHTS, OUTER_MOMENTUM), GLOBAL_STATE_KEYS, str
 _ON_SERVERS = "state_on_servers"
 #: The key of the step count in a ``state_dict``, for a strategy whose phase depends on it.
 _STEPS = "strategy_steps"
+#: The key, in a rank's state, of the flags that tell which parameters the strategy was training.
+_TRAINED = "trained"
 #: The key of the global state in a ``state_dict`` that does not have torch's format.
 _GLOBAL_STATE = "strategy_state"
 _ONE_GRADIENT = (
@@ -243,8 +246,8 @@ class _StrategyOptimizer(SharedParamGroups):
                 loss = closure()
         with self._unscaled(self._strategy_session.sends_gradients):
             is_final = self._end_backward() and not self._overflowed
-            self._update_model()
-            self._hand_over_loaded_state()
+            self._follow_script()
+            self._model.drop_frozen_gradients()
             own_step: Callable[[], Any] = keep_compiling(super().step)
             if closure is not None:
                 own_step = partial(_step_after_closure, own_step)
@@ -281,9 +284,26 @@ class _StrategyOptimizer(SharedParamGroups):
         """
         self._end_backward()
         if self._strategy_session.strategy.optimizer is Place.WORKER:
-            self._update_model()  # Other ranks may have trained with the changed layers.
-        self._hand_over_loaded_state()
+            self._follow_script()  # Other ranks may have trained with changed layers.
+        else:
+            self._hand_over_loaded_state()
         return self._strategy_session.finish(self._model)
+
+    def _follow_script(self) -> None:
+        """Apply the state that the script has loaded, and the layers that it has changed."""
+        if self._model.loaded is not None:
+            self._stop_if_replaced()
+            # The state of a running round must arrive before changed layers end that round.
+            if self._strategy_session.is_started:
+                self._hand_over_loaded_state()
+        self._update_model()
+        self._hand_over_loaded_state()
+
+    def _stop_if_replaced(self) -> None:
+        """Stop the strategy if the script has loaded another round's state on all ranks."""
+        if (loaded := self._model.loaded) is not None:
+            state = self._model.flatten(loaded.entries)
+            self._strategy_session.stop_unless_current(state, loaded.steps)
 
     def _update_model(self) -> None:
         """Restart the strategy if layers were frozen, unfrozen or converted on all ranks."""
@@ -331,7 +351,14 @@ class _StrategyOptimizer(SharedParamGroups):
         state, session = dict(super().state_dict()), self._strategy_session
         entries = self._model.unflatten(session.global_state())
         if (loaded := self._model.loaded) is not None:
-            entries.update(loaded.entries)
+            if not session.has_new_rank_state:
+                entries = {}  # The loaded state is about to replace that of the strategy.
+            entries.update({p: dict(own) for p, own in loaded.entries.items()})
+            is_same_round = session.has_new_rank_state and session.is_started
+            is_same_round |= session.is_current(self._model.flatten(loaded.entries), loaded.steps)
+            if not is_same_round and self._model.has_other_weights():
+                for own in entries.values():
+                    own.pop(_GLOBAL_KEYS[GLOBAL_WEIGHTS], None)
         key = _global_key(state)
         state[key] = dict(state.get(key, {}))
         for number, p in self._numbered(state):
@@ -349,7 +376,14 @@ class _StrategyOptimizer(SharedParamGroups):
         super().load_state_dict({key: x for key, x in state_dict.items() if key not in added})
         found = pop_global_state(dict(state_dict.get(_global_key(state_dict), {})))
         entries = {p: found[number] for number, p in self._numbered(state_dict) if number in found}
-        self._model.receive(entries, _ON_SERVERS in state_dict, int(state_dict.get(_STEPS, 0)))
+        model, session = self._model, self._strategy_session
+        earlier, steps = model.loaded, int(state_dict.get(_STEPS, 0))
+        model.receive(entries, _ON_SERVERS in state_dict, steps)
+        session.finish_through(self.finish)
+        if earlier is not None and session.has_new_rank_state:
+            is_same = are_equal(model.flatten(earlier.entries), model.flatten(entries))
+            if not is_same or steps != earlier.steps:
+                session.stop()  # The per-rank state belongs to the state that this one replaces.
 
     def _numbered(self, state: Mapping[str, Any]) -> Iterator[tuple[Any, torch.Tensor]]:
         """Yield the key of each parameter in a ``state_dict``, and the parameter."""
@@ -362,10 +396,10 @@ class _StrategyOptimizer(SharedParamGroups):
     def _hand_over_loaded_state(self) -> None:
         """Pass a loaded global state to the strategy, now that the trained parameters are known."""
         model, session = self._model, self._strategy_session
+        is_outdated = model.has_other_weights()
         loaded, model.loaded = model.loaded, None
         if loaded is None:
             return
-        is_outdated = loaded.digest is not None and loaded.digest != model.digest()
         session.load_global_state(model.flatten(loaded.entries), is_outdated, loaded.steps)
         if loaded.was_on_servers and not session.is_started:
             log.warning(
@@ -379,21 +413,35 @@ class _StrategyOptimizer(SharedParamGroups):
 
         Every rank must call it after the same step.
         """
-        return self._strategy_session.rank_state()
+        self._stop_if_replaced()
+        return {**self._strategy_session.rank_state(), _TRAINED: np.array(self._model.learns)}
 
     def rank_snapshot(self) -> Callable[[], dict[str, Any]]:
         """Capture ``rank_state()`` without leaving the device, and return a function to read it."""
-        return self._strategy_session.rank_snapshot()
+        self._stop_if_replaced()
+        read, learns = self._strategy_session.rank_snapshot(), np.array(self._model.learns)
+        return lambda: {**read(), _TRAINED: learns}
 
     def load_rank_states(self, states: Sequence[dict[str, Any]], rank: int, size: int) -> None:
         """Load per-rank state. If the world size has changed, the strategy restarts.
 
         Raises:
-            OptionError: The strategy would have to restart, but has already taken steps.
+            OptionError: The strategy would have to restart, but has messages under way or servers.
         """
-        session, loaded = self._strategy_session, self._model.loaded
+        session = self._strategy_session
+        own = states[rank if len(states) == size else 0] if states else {}
+        is_exact = session.resumes_exactly(own)
+        if is_exact and _TRAINED in own:
+            learns = [bool(flag) for flag in own[_TRAINED]]
+            if learns != self._model.learns and len(learns) == len(self._model.learns):
+                # The saved round continues with its own layers. If the script trains others by
+                # now, the next step ends that round, as it would have without the interruption.
+                session.stop()
+                self._model = self._model.training(learns)
         session.load_rank_states(states, rank, size)
-        if states and loaded is not None and not session.is_started:
+        session.finish_through(self.finish)
+        loaded = self._model.loaded
+        if states and loaded is not None and not (session.is_started or is_exact):
             # The strategy restarts, and the next forward pass must already see the global model.
             for p, entry in loaded.entries.items():
                 if (weights := entry.pop(_GLOBAL_KEYS[GLOBAL_WEIGHTS], None)) is not None:
@@ -589,12 +637,21 @@ class TorchModel(AcceleratorModel, ParameterAccess):
         kind: The class of the user's optimizer; ``optimizer`` is an instance of a subclass.
         named: All parameters of the optimizer. Frozen ones are left out of the flat arrays.
         on_server: Whether the optimizer also runs on parameter servers.
+        learns: For each parameter, whether it is trained; by default, its ``requires_grad``.
     """
 
-    def __init__(self, optimizer: Any, kind: type, named: NamedParameters, on_server: bool):
+    def __init__(
+        self,
+        optimizer: Any,
+        kind: type,
+        named: NamedParameters,
+        on_server: bool,
+        learns: list[bool] | None = None,
+    ):
         self._optimizer, self._kind, self._all, self._on_server = optimizer, kind, named, on_server
-        self._learns = [p.requires_grad for _, p in named]
-        self._named = named = [(name, p) for name, p in named if p.requires_grad]
+        self.learns = [p.requires_grad for _, p in named] if learns is None else learns
+        self._frozen = [p for (_, p), flag in zip(named, self.learns, strict=True) if not flag]
+        self._named = named = list(compress(named, self.learns))
         self.dtype = _flat_dtype(named)
         segments, end = [], 0
         for name, p in named:
@@ -620,11 +677,30 @@ class TorchModel(AcceleratorModel, ParameterAccess):
     def updated(self) -> "TorchModel | None":
         """Return a new model if layers were frozen, unfrozen or converted, and otherwise None."""
         learn = [p.requires_grad for _, p in self._all]
-        if learn == self._learns and self.dtype == _flat_dtype(self._named):
+        if learn == self.learns and self.dtype == _flat_dtype(self._named):
             return None
-        model = TorchModel(self._optimizer, self._kind, self._all, self._on_server)
-        model.loaded = self.loaded
+        return self.training(learn)
+
+    def training(self, learns: list[bool]) -> "TorchModel":
+        """Return a model that trains other parameters, and has the same loaded state."""
+        model = TorchModel(self._optimizer, self._kind, self._all, self._on_server, learns)
+        model.loaded = loaded = self.loaded
+        if loaded is not None and loaded.digest is not None and not self.has_other_weights():
+            model.loaded = loaded._replace(digest=model.digest())
         return model
+
+    def has_other_weights(self) -> bool:
+        """Return whether the script has set the weights since it loaded a global model."""
+        loaded = self.loaded
+        return loaded is not None and loaded.digest is not None and loaded.digest != self.digest()
+
+    def drop_frozen_gradients(self) -> None:
+        """Keep the optimizer from updating frozen parameters, which no round would average.
+
+        They still have a gradient after ``zero_grad(set_to_none=False)``, for example.
+        """
+        for p in self._frozen:
+            p.grad = None
 
     @property
     def uses_accelerator(self) -> bool:
@@ -726,7 +802,7 @@ class TorchModel(AcceleratorModel, ParameterAccess):
     @torch.no_grad()
     def broadcast_frozen(self, comm: Communicator) -> None:
         """Copy rank 0's frozen parameters where they differ. Every rank must call it."""
-        frozen = [_local(p) for _, p in self._all if not p.requires_grad]
+        frozen = [_local(p) for p in self._frozen]
         # Quantized and other subclasses have no plain bytes to compare.
         frozen = [x for x in frozen if type(x.detach()) is torch.Tensor and not x.is_meta]
         own = np.array([int(digest[:15], 16) for digest in device_digests(frozen)], np.int64)
