@@ -16,7 +16,6 @@ from hpc_dl.errors import UnsupportedError
 
 if TYPE_CHECKING:
     import torch
-    from torch import Tensor
 
     #: bfloat16 as a NumPy type.
     BFLOAT16: np.dtype[np.generic]
@@ -86,12 +85,9 @@ def torch_view(x: Array) -> "torch.Tensor":
     torch = sys.modules["torch"]
     if not x.flags.writeable:
         x = x.copy()  # torch has no read-only tensors
-    tensor: Tensor
     if is_bfloat16(x.dtype):
-        tensor = torch.from_numpy(x.view(np.int16)).view(torch.bfloat16)
-    else:
-        tensor = torch.from_numpy(x)
-    return tensor
+        return torch.from_numpy(x.view(np.int16)).view(torch.bfloat16)  # type: ignore[no-any-return]
+    return torch.from_numpy(x)  # type: ignore[no-any-return]
 
 
 def from_host(array: Array, like: object) -> Any:
