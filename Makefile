@@ -56,7 +56,7 @@ RECIPE := setup.cfg pyproject.toml Makefile tests/constraints.txt
         clean distclean test test-system test-quick test-near smoke test-all test-the-tests \
         test-unit test-scale test-jobs test-parallel test-horovod test-device test-faults \
         test-versions test-cluster test-gpu test-cuda test-cuda-quick test-ecosystem \
-        test-external
+        test-external test-stateful
 
 help:
 	@echo 'make demo            install, and train on two ranks'
@@ -74,7 +74,7 @@ help:
 	@echo 'Parts of the above, which CONTRIBUTING.md describes:'
 	@echo '  tests   test-unit test-parallel smoke test-near test-scale test-jobs test-horovod'
 	@echo '          test-device test-cluster test-cuda test-cuda-quick test-faults test-versions'
-	@echo '          test-ecosystem test-external'
+	@echo '          test-ecosystem test-external test-stateful'
 	@echo '  checks  coverage test-the-tests'
 	@echo '  builds  venv horovod simulator mock-gpus'
 
@@ -156,7 +156,8 @@ test:
 # The tests on Slurm wait most of the time, so they run beside the builds.
 test-system:
 	@SUITE=system $(PARTS) venv +test-cluster +simulator horovod mock-gpus test-unit test-scale \
-	    test-parallel test-horovod test-jobs test-device test-cuda-quick test-ecosystem test-external
+	    test-stateful test-parallel test-horovod test-jobs test-device test-cuda-quick \
+	    test-ecosystem test-external
 	@echo 'make test-system has passed.'
 
 # Beside lint, whose types are checked on the other core.
@@ -191,6 +192,9 @@ test-unit: .venv/stamp-all
 
 test-scale: .venv/stamp-all
 	$(PYTHON) -m pytest -n 2 --dist loadfile tests/scale $(SELECTED) $(OR_NOTHING)
+
+test-stateful: .venv/stamp-all
+	$(PYTHON) -m pytest -n 2 --dist loadfile tests/stateful $(SELECTED) $(OR_NOTHING)
 
 test-jobs: horovod
 	$(PYTHON) -m pytest $(IN_PARALLEL) tests/integration $(SELECTED) $(OR_NOTHING)
