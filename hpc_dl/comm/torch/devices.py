@@ -15,6 +15,7 @@ from typing import Any
 
 import numpy as np
 import torch
+from torch.cuda import nccl
 
 from hpc_dl.comm.adasum import combine_on_device
 from hpc_dl.comm.base import Counts, warn_once
@@ -56,6 +57,14 @@ def resolve_backend(backend: str, device_type: str) -> str:
     return default_backend(device_type) if backend == "auto" else backend
 
 
+def _may_be_non_blocking() -> bool:
+    """Return False if the user has chosen NCCL's mode, or if its non-blocking mode is faulty."""
+    if "TORCH_NCCL_USE_COMM_NONBLOCKING" in os.environ:  # torch would prefer our option to it.
+        return False
+    # In NCCL 2.26, which comes with torch 2.7, that mode hangs at random (pytorch/pytorch#153960).
+    return not (dist.is_nccl_available() and nccl.version()[:2] == (2, 26))
+
+
 def make_backend(
     name: str, store: Any, rank: int, size: int, timeout: timedelta | None, abortable: bool = False
 ) -> Any:
@@ -72,7 +81,7 @@ def make_backend(
         if kind.Options is torch._C._distributed_c10d.Backend.Options:  # XCCL before torch 2.9
             return kind(store, rank, size)
         options = kind.Options()
-        if abortable and hasattr(options, "config"):
+        if abortable and hasattr(options, "config") and _may_be_non_blocking():
             options.config.blocking = 0
         if timeout is not None:
             options._timeout = timeout

@@ -24,8 +24,18 @@ def test_xccl_has_no_options_before_torch_2_9(monkeypatch):
     assert make_backend("xccl", dist.HashStore(), 0, 3, timedelta(days=1)).size == 3
 
 
-@pytest.mark.parametrize("abortable", [False, True])
-def test_only_an_abortable_communicator_is_non_blocking(monkeypatch, abortable):
+@pytest.mark.parametrize(
+    ("abortable", "version", "variable", "blocking"),
+    [
+        (False, (2, 27, 5), None, 1),
+        (True, (2, 27, 5), None, 0),
+        (True, (2, 26, 2), None, 1),
+        (True, (2, 27, 5), "0", 1),
+    ],
+)
+def test_an_abortable_communicator_is_non_blocking_unless_that_hangs_or_the_user_has_chosen(
+    monkeypatch, abortable, version, variable, blocking
+):
     class ProcessGroupNCCL:
         @staticmethod
         def Options():  # noqa: N802
@@ -35,7 +45,11 @@ def test_only_an_abortable_communicator_is_non_blocking(monkeypatch, abortable):
             self.config = options.config
 
     monkeypatch.setattr(dist, "ProcessGroupNCCL", ProcessGroupNCCL, raising=False)
-    assert make_backend("nccl", None, 0, 2, None, abortable).config.blocking == (not abortable)
+    monkeypatch.setattr(dist, "is_nccl_available", lambda: True)
+    monkeypatch.setattr("torch.cuda.nccl.version", lambda: version)
+    if variable is not None:
+        monkeypatch.setenv("TORCH_NCCL_USE_COMM_NONBLOCKING", variable)
+    assert make_backend("nccl", None, 0, 2, None, abortable).config.blocking == blocking
 
 
 def test_mpi_is_started_only_if_oneccl_connects_through_it(monkeypatch):
