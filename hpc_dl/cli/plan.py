@@ -19,7 +19,7 @@ from hpc_dl.cli.plan_measured import to_json as to_json_rows
 from hpc_dl.cli.plan_mesh import TFLOPS, MeshRequest
 from hpc_dl.cli.planning.layout import BUCKET_BYTES, Comparison, PredictReduction, Scenario, compare
 from hpc_dl.cli.planning.scenario import Cluster
-from hpc_dl.compress import Auto, make, policy_of
+from hpc_dl.compress import make, policy_of
 from hpc_dl.compress.compatibility import default_candidates
 from hpc_dl.core.arrays import Parameter
 from hpc_dl.errors import OptionError
@@ -37,7 +37,7 @@ from hpc_dl.sync.auto.measure import casts_of, elements_of, measure_cast, measur
 from hpc_dl.sync.reducer import BucketPlan, plan_buckets
 
 #: The compressors to compare for SGD, from the least to the most lossy; other optimizers get fewer.
-CANDIDATES = Auto().candidates
+CANDIDATES = default_candidates("sgd")
 #: The model is assumed to consist of square matrices with sides of at most this length.
 SIDE = 1024
 #: When layouts are compared, the matrices are enlarged so that there are at most this many.
