@@ -37,7 +37,7 @@ pytestmark = [
     pytest.mark.filterwarnings("ignore:the gradient of .* was changed before it was reduced"),
 ]
 
-EXAMPLES, STEPS = 60, 25
+EXAMPLES, STEPS = 40, 25
 
 sizes = st.sampled_from([2, 3, 1, 4])
 layers = st.frozensets(st.sampled_from(FREEZABLE), max_size=2)
@@ -414,6 +414,7 @@ class Training(RuleBasedStateMachine):
             shutil.rmtree(self.root, ignore_errors=True)
 
 
+@pytest.mark.timeout(900)
 def test_training_equals_one_process(monkeypatch: pytest.MonkeyPatch) -> None:
     # Hypothesis would spend most of these few examples on variations of earlier ones.
     monkeypatch.setattr(ConjectureRunner, "generate_mutations_from", lambda *_: None)

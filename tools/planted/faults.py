@@ -70,7 +70,29 @@ TRAINING_FAULTS = (
 )
 
 #: Each undoes the fix of a real fault in the life of a run.
-RUN_LIFE_FAULTS: tuple[Fault, ...] = ()
+RUN_LIFE_FAULTS = (
+    Fault(
+        "copy resumed in original",
+        "hpc_dl/launch/slurm/submission.py",
+        "if arguments or given or former:",
+        "if arguments or given:",
+        "unit/launch/test_run_ownership.py",
+    ),
+    Fault(
+        "another run continued",
+        "hpc_dl/checkpoint/ownership.py",
+        "if may_continue(root, author, this):",
+        "if True:",
+        "unit/launch/test_run_ownership.py",
+    ),
+    Fault(
+        "workers die of a cancel",
+        "hpc_dl/core/children/patches.py",
+        'when_imported("multiprocessing.process", _patch_processes)',
+        "pass",
+        "unit/launch/test_stop_requests.py",
+    ),
+)
 
 FAULTS = (
     *TRAINING_FAULTS,
