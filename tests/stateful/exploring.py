@@ -26,7 +26,8 @@ _totals: Counter[str] = Counter()
 
 def count(event: str) -> None:
     """Count an event in the totals that ``explore`` returns, and in Hypothesis's statistics."""
-    hypothesis.event(event)
+    if hypothesis.currently_in_test_context():
+        hypothesis.event(event)
     _totals[event] += 1
 
 
