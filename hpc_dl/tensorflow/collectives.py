@@ -28,6 +28,7 @@ from hpc_dl.tensorflow.tensor_types import (
 from hpc_dl.world import ProcessSet, global_process_set
 from hpc_dl.world import collectives as shared
 from hpc_dl.world.collectives import (
+    GradientCollectives,
     ScaleFactors,
     allreduce_now,
     pack,
@@ -93,6 +94,20 @@ def _choose_call(
 
 def _copy(x: Any) -> Any:
     return x.copy() if isinstance(x, np.ndarray) else x.clone()
+
+
+def _record_gradient(process_set: ProcessSet) -> None:
+    """Tell `GradientCollectives`, whenever this backward pass runs, that it mixes the ranks."""
+    record = partial(GradientCollectives.record, process_set.process_set_id)
+    if tf.executing_eagerly():
+        record()
+    elif not is_session_graph():  # The optimizers of TensorFlow 1 do not count samples.
+        # One call per graph is enough, and does not keep the later collectives from being fused.
+        graph = tf.compat.v1.get_default_graph()
+        recorded = getattr(graph, "_hpc_dl_recorded_sets", [])
+        if process_set not in recorded:
+            graph._hpc_dl_recorded_sets = [*recorded, process_set]
+            host.call_for_effect(record, [], None)
 
 
 @host.without_autograph
@@ -235,6 +250,7 @@ def allreduce_dense(
             outputs = host.call(on_host, inputs, types, shapes, process_set, name)
 
         def gradient(*upstream: Any) -> list[Any]:
+            _record_gradient(process_set)
             label = None if name is None else f"{name}.gradient"
             upstream = tuple(
                 tf.cast(tf.convert_to_tensor(g), t) for g, t in zip(upstream, types, strict=True)
@@ -335,6 +351,7 @@ def grouped_allgather(
         outputs = _choose_call(process_set, inputs, name)(gather, inputs, types, shapes)
 
         def gradient(*upstream: Any) -> list[Any]:
+            _record_gradient(process_set)
             return _gradient_rows(inputs, upstream, process_set)
 
         return tuple(outputs), gradient
@@ -411,6 +428,7 @@ def broadcast(
         call = _choose_call(process_set, [x], name)
 
         def gradient(upstream: Any) -> Any:
+            _record_gradient(process_set)
             upstream = tf.cast(tf.convert_to_tensor(upstream), x.dtype)
             return average_on_root(tf.ensure_shape(upstream, x.shape))
 
@@ -478,6 +496,7 @@ def _alltoall(
         output, received = call(send, [x, *splits], [x.dtype, tf.int32], shapes)
 
         def gradient(upstream: Any, _: Any) -> Any:
+            _record_gradient(process_set)
             back, _ = _alltoall(tf.cast(upstream, x.dtype), [received], None, process_set)
             return tf.ensure_shape(back, x.shape)
 
@@ -551,6 +570,7 @@ def _reducescatter(
         def gradient(*upstream: Any) -> list[Any]:
             if op not in (Op.SUM, Op.AVERAGE):
                 raise UnsupportedError(f"reducescatter with op={op.value} has no gradient")
+            _record_gradient(process_set)
             scaled = [
                 tf.cast(g, t) * tf.cast(factors.product, t)
                 for g, t in zip(upstream, types, strict=True)

@@ -124,3 +124,20 @@ def test_balance_gives_a_slow_rank_less_of_the_same_steps():
         order = permutation(len(x), 0, epoch)
         alone.fit(x[order], y[order], each * hvd.size(), shuffle=False, verbose=0)
     assert training.furthest(net.get_weights(), alone.get_weights()) < 1e-4
+
+
+@pytest.mark.skipif("hvd.init() or hvd.size() == 1", reason="one rank has one count")
+@pytest.mark.parametrize("eager", [True, False], ids=["eager", "graph"])
+def test_unequal_counts_are_refused_if_backward_mixes_the_gradients(eager):
+    layers = [keras.layers.Dense(1), hvd.SyncBatchNormalization()]
+    net = keras.Sequential([keras.Input((1,)), *layers])
+    hvd.broadcast_variables(net.weights, 0)
+    optimizer = hvd.DistributedOptimizer(keras.optimizers.SGD(0.1), strategy=WEIGHTED)
+    net.compile(optimizer, "mse", run_eagerly=eager, jit_compile=False)
+    x = np.arange(4, dtype="f4")[:, None]
+    net.train_on_batch(x, x)
+    optimizer.count_samples(1 + hvd.rank())
+    # In a graph, TensorFlow raises its own error with our message.
+    with pytest.raises(Exception, match=r"count_samples\(\) differs"):
+        net.train_on_batch(x, x)
+    optimizer.finish()
