@@ -127,3 +127,33 @@ def test_large_jobs_average_residuals_while_reading_with_the_same_result(
     assert loaded["compression"][kernel].keys() == expected["compression"][kernel].keys()
     for key, value in expected["compression"][kernel].items():
         np.testing.assert_allclose(loaded["compression"][kernel][key], value, rtol=1e-4, atol=1e-6)
+
+
+@not_on_jax
+def test_the_optimizers_of_submodels_are_saved_with_a_custom_step(folder):
+    class Pair(keras.Model):
+        def __init__(self):
+            super().__init__()
+            self.student, self.teacher = (
+                keras.Sequential([keras.Input((1,)), keras.layers.Dense(1)]) for _ in range(2)
+            )
+            self.student.compile(hvd.DistributedOptimizer(keras.optimizers.SGD(momentum=0.5)))
+            if hvd.rank() == 0:  # As if this rank alone had loaded it from a file.
+                self.teacher.compile("adam")
+
+        def train_step(self, data):
+            raise NotImplementedError
+
+    saved, resumed = Pair(), Pair()
+    hvd.broadcast_variables(saved.weights, 0)
+    variables = saved.student.trainable_variables
+    saved.student.optimizer.apply([keras.ops.ones_like(v) for v in variables], variables)
+    with Checkpointer(folder).track(model=saved) as checkpoint:
+        checkpoint.save(1)
+    with Checkpointer(folder).track(model=resumed) as checkpoint:
+        checkpoint.restore()
+    expected, found = (
+        [keras.ops.convert_to_numpy(v).tolist() for v in pair.student.optimizer.variables]
+        for pair in (saved, resumed)
+    )
+    assert found == expected

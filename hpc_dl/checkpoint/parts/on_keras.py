@@ -1,6 +1,7 @@
 """Checkpointing of Keras models and optimizers: Keras 3 on any backend, and Keras 2.
 
-An optimizer may be passed to ``compile``, stored in a model attribute, or tracked separately.
+An optimizer may be passed to ``compile``, stored in a model attribute, or tracked separately. A
+model with its own ``train_step`` also saves the distributed optimizers of the models inside it.
 """
 
 import re
@@ -422,10 +423,11 @@ class ModelPart(LibraryPart):
         return part
 
     def _own_optimizers(self) -> dict[str, ModelOptimizer]:
-        """Return the optimizers in other attributes, as used by a custom ``train_step``."""
+        """Return the other optimizers that a custom ``train_step`` may use."""
+        optimizers = model_optimizers(self.thing) | _submodel_optimizers(self.thing)
         return {
             name: ModelOptimizer(f"{self.name}/{name}", optimizer, self.thing)
-            for name, optimizer in model_optimizers(self.thing).items()
+            for name, optimizer in optimizers.items()
             if not any(optimizer is other for other in self.others)
         }
 
@@ -498,6 +500,31 @@ def model_optimizers(model: Any) -> dict[str, Any]:
         if attribute != "_self_tracked_trackables"
         if keras_api.is_optimizer(value) and not any(value is k for k in known)
     }
+
+
+def _submodel_optimizers(model: Any) -> dict[str, Any]:
+    """Return the distributed optimizers of the models inside a model with its own ``train_step``.
+
+    A plain optimizer is left out: it usually comes with a pretrained model, perhaps on one rank.
+    """
+    default_step = keras_api.keras_of(model).Model.train_step
+    if getattr(type(model), "train_step", default_step) is default_step:
+        return {}
+    seen = {id(keras_api.inner_optimizer(x)) for x in _all_optimizers(model)}
+    found: dict[str, Any] = {}
+    for layer in model._flatten_layers(include_self=False):
+        for optimizer in _all_optimizers(layer):
+            inner = keras_api.inner_optimizer(optimizer)
+            is_distributed = isinstance(optimizer, PerRank) or isinstance(inner, PerRank)
+            if is_distributed and id(inner) not in seen:
+                seen.add(id(inner))
+                found[f"submodels.{len(found)}"] = optimizer
+    return found
+
+
+def _all_optimizers(model: Any) -> list[Any]:
+    compiled = getattr(model, "optimizer", None)
+    return [x for x in (compiled, *model_optimizers(model).values()) if x is not None]
 
 
 def _members(name: str, value: Any) -> list[tuple[str, Any]]:
