@@ -79,10 +79,11 @@ def export_warnings(files: CheckpointFiles, part: str) -> Iterator[str]:
             "strict=False into a model that builds these tensors itself"
         )
     for name, entries in dicts.items():
-        groups = entries.get("param_groups")
+        # A wrapper's state may have no groups, but that of every optimizer has shapes.
+        groups = entries.get("param_groups", [] if "shapes" in entries else None)
         if isinstance(groups, list) and not name.startswith(f"{part}/") and name != part:
             options = (options for group in groups for _, options in nested_dicts(group))
-            if any(each.get("train_mode") is True for each in options):
+            if any(each.get("train_mode") is True for each in (entries, *options)):
                 yield (
                     f"{name} was saved with train_mode=True, so the model had its training "
                     "weights, not those that a schedule-free optimizer uses for evaluation. To "

@@ -16,6 +16,8 @@ log = logging.getLogger("hpc_dl.checkpoint")
 #: The load order: models first, because loading may build them; then objects that refer to their
 #: variables; RNGs last, because building draws random numbers.
 LOAD_FIRST, LOAD_NEXT, LOAD_LAST = range(3)
+#: The attribute, and the key, that says which weights a schedule-free optimizer has put in a model.
+TRAIN_MODE = "train_mode"
 
 
 @runtime_checkable
@@ -95,7 +97,7 @@ class StateDictPart(LibraryPart):
     """An object with ``state_dict`` and ``load_state_dict``."""
 
     def state(self) -> Any:
-        return self.thing.state_dict()
+        return with_train_mode(self.thing, self.thing.state_dict())
 
     def named_parameters(self) -> Iterable[tuple[str, Any]]:
         """Return the object's parameters, if it has a method of this name."""
@@ -119,6 +121,28 @@ class StateDictPart(LibraryPart):
                 f"checkpoint's state ({type(error).__name__}: {error}); create the object as in "
                 "the run that saved it"
             ) from error
+        load_train_mode(self.thing, state)
+
+
+def _has_train_mode(thing: object) -> bool:
+    mode = getattr(thing, "__dict__", {}).get(TRAIN_MODE)
+    return isinstance(mode, bool) and hasattr(thing, "param_groups")
+
+
+def with_train_mode(thing: Any, state: Any) -> Any:
+    """Add a schedule-free optimizer's mode to its state, which ``ScheduleFreeWrapper`` omits.
+
+    Without it, ``train()`` would convert restored training weights a second time.
+    """
+    if _has_train_mode(thing) and isinstance(state, dict) and TRAIN_MODE not in state:
+        return {**state, TRAIN_MODE: thing.train_mode}
+    return state
+
+
+def load_train_mode(thing: Any, state: Any) -> None:
+    """Restore the mode that `with_train_mode` has saved, without converting the weights."""
+    if _has_train_mode(thing) and isinstance(state, Mapping) and TRAIN_MODE in state:
+        thing.train_mode = state[TRAIN_MODE]
 
 
 def _has_named_tensors(state: Any) -> bool:

@@ -36,6 +36,8 @@ from hpc_dl.checkpoint.parts.base import (
     check_names,
     check_types,
     leaves_of,
+    load_train_mode,
+    with_train_mode,
 )
 from hpc_dl.checkpoint.parts.tensor_subclasses import (
     as_shards,
@@ -290,6 +292,7 @@ class Optimizer(LibraryPart):
         """
         sharded = isinstance(self.thing, ShardedOptimizer)
         found = self.thing.sharded_state() if sharded else self.thing.state_dict()
+        found = with_train_mode(self.thing, found)
         state = {**as_shards(self.name, dict(found)), "shapes": self._shapes()}
         if "param_groups" in state:
             state["param_groups"] = list(map(_with_uncompiled_names, state["param_groups"]))
@@ -371,6 +374,7 @@ class Optimizer(LibraryPart):
         Raises:
             CheckpointError: The state belongs to different parameters.
         """
+        load_train_mode(self.thing, state)
         if _has_own_form(state):
             self._check(state["shapes"])
             self._load_own_form(_without(state, "shapes", NAMES))

@@ -10,7 +10,7 @@ from safetensors.torch import load_file
 from torch import nn
 
 from hpc_dl.cli import main
-from unit.checkpoint.test_state_types import Holder, save
+from unit.checkpoint.test_state_types import Holder, restore, save
 
 
 def export(folder: Path, *options: str) -> Result:
@@ -69,6 +69,28 @@ def test_the_training_weights_of_a_schedule_free_run_are_named(tmp_path: Path, t
     model = network()
     optimizer = torch.optim.SGD([{"params": model.parameters(), "train_mode": train_mode}])
     save(tmp_path, model=model, optimizer=optimizer)
+    assert ("call optimizer.eval() before" in export(tmp_path).output) == train_mode
+
+
+class ScheduleFreeWrapper:
+    """Is no ``Optimizer``, and leaves its mode out of ``state_dict()``."""
+
+    def __init__(self, parameters: Any) -> None:
+        base = torch.optim.SGD(parameters)
+        self.param_groups = base.param_groups
+        self.state_dict, self.load_state_dict = base.state_dict, base.load_state_dict
+
+
+@pytest.mark.parametrize("train_mode", [True, False])
+@pytest.mark.parametrize("kind", [ScheduleFreeWrapper, torch.optim.SGD])
+def test_a_mode_in_an_attribute_is_saved_too(tmp_path: Path, kind, train_mode) -> None:
+    model = network()
+    optimizer = kind(model.parameters())
+    optimizer.train_mode = train_mode
+    save(tmp_path, model=model, optimizer=optimizer)
+    optimizer.train_mode = not train_mode
+    restore(tmp_path, model=model, optimizer=optimizer)
+    assert optimizer.train_mode is train_mode
     assert ("call optimizer.eval() before" in export(tmp_path).output) == train_mode
 
 
