@@ -1,6 +1,7 @@
 """Optimizers that communicate, wrap another one, or share their parameters with a second one."""
 
 import copy
+import gc
 from collections import defaultdict
 from contextlib import nullcontext
 from functools import partial
@@ -102,6 +103,37 @@ def test_optimizers_that_were_wrapped_together_take_turns(first, device):
             run.train(optimizer, 1)
 
     assert_like_one_process(script, device)
+
+
+@several_ranks
+@pytest.mark.parametrize("keeps_first", [True, False])
+@pytest.mark.parametrize("is_wrapped", [True, False])
+@pytest.mark.parametrize("has_closure", [True, False])
+def test_an_unwrapped_second_optimizer_is_named(keeps_first, is_wrapped, has_closure, caplog):
+    run = Run()
+    first = run.optimizer(Adam)
+    run.train(first, 1)
+    if not keeps_first:
+        del first
+        gc.collect()
+    make = partial(LBFGS, max_iter=2) if has_closure else Forwarding
+    run.train(run.optimizer(make) if is_wrapped else make(run.net.parameters()), 2)
+    # The first optimizer goes on reducing the gradients, but knows nothing of a closure's loss.
+    is_wrong = not is_wrapped and (has_closure or not keeps_first)
+    assert caplog.text.count("is not wrapped") == (is_wrong and hvd.rank() == 0)
+
+
+@several_ranks
+@pytest.mark.parametrize("set_to_none", [True, False])
+def test_sharding_says_when_it_skips_a_zeroed_gradient(set_to_none, caplog):
+    run = Run()
+    optimizer = run.optimizer(sgd, **SHARDED)
+    for step, layers in enumerate((5, 5, 3, 1)):
+        optimizer.zero_grad(set_to_none)
+        run.net[:layers](run.x).sum().backward()
+        optimizer.step()
+        is_said = step >= 2 and not set_to_none and hvd.rank() == 0
+        assert caplog.text.count("set_to_none=False") == is_said
 
 
 def test_the_options_of_an_earlier_optimizer_have_no_effect():

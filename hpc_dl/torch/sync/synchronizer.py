@@ -132,6 +132,7 @@ class ReadyGradients(list[torch.Tensor]):
             on_batch = self._on_batch()
             if on_batch is None:
                 self.reset()
+                _watch_for_unwrapped_optimizers()
             else:
                 on_batch()
 
@@ -493,6 +494,8 @@ class GradientSynchronizer:
         # The optimizer may have been replaced, and not been collected yet.
         if self._optimizer() is None or self._claimant() is not None:
             self._ready.reset()
+            if self._optimizer() is None:
+                _watch_for_unwrapped_optimizers()
             return
         with self._in_hook:  # Autograd has a thread for the CPU and one for each device.
             if not self._callback_queued:
@@ -656,6 +659,7 @@ class GradientSynchronizer:
         if p.grad is grad:
             return True
         self.begin_step()
+        _watch_for_unwrapped_optimizers()
         return False
 
     def _collect_late(self, p: torch.Tensor) -> None:
@@ -783,7 +787,8 @@ class GradientSynchronizer:
                     f"the gradient of {self._name(p)!r} was changed after backward(), but before "
                     "it was reduced: this step has several calls of backward(). Call "
                     "optimizer.synchronize() after the last of them, before gradients are clipped, "
-                    "unscaled or cleared"
+                    "unscaled or cleared. Activation checkpointing makes such calls too, unless it "
+                    "has use_reentrant=False"
                 )
 
     def _warn_of_local_changes(self) -> None:
@@ -917,6 +922,13 @@ def synchronizers_of(named: NamedParameters) -> list[GradientSynchronizer]:
     known = [x for x in known if x.options.process_set.process_set_id is not None]
     wanted = {id(p) for _, p in named} if known else set()
     return [x for x in known if any(id(p) in wanted for _, p in x.named)]
+
+
+def _watch_for_unwrapped_optimizers() -> None:
+    """Start to look for another optimizer that takes the steps which the wrapped one has not."""
+    from hpc_dl.torch.sync.unwrapped import watch_all_optimizers
+
+    watch_all_optimizers()
 
 
 def _is_sharded(grad: torch.Tensor) -> bool:
