@@ -58,7 +58,10 @@ def test_the_request_arrives_once_and_spares_the_children(
 ) -> None:
     run = tmp_path / "run"
     (tmp_path / "train.py").write_text(COUNTS)
-    (tmp_path / "job.sh").write_text(f"#!/bin/bash\n{'srun ' * (per == 'job')}python3 train.py\n")
+    # Like Apptainer, the task on the second node has none of Slurm's variables.
+    task = "[[ $SLURM_PROCID == 0 ]] || exec -c python3 train.py; exec python3 train.py"
+    command = f"srun bash -c '{task}'" if per == "job" else "python3 train.py"
+    (tmp_path / "job.sh").write_text(f"#!/bin/bash\n{command}\n")
     script = ("job.sh", "--shell-per", per) if per else ("train.py",)
     options = ("--set", "preflight=false", "--set", "restarts=0", "--run-dir", "run")
     cluster.submit(tmp_path, *script, "--nodes", 2, "--tasks-per-node", 1, *options)

@@ -6,11 +6,19 @@ runs on the job's nodes in its place: ``python -m hpc_dl.launch.slurm.stop_relay
 """
 
 import os
+import re
 import signal
 import subprocess
 import sys
 
-from hpc_dl.core.processes import descendants, has_handler, send_signal, signals_in
+from hpc_dl.core.processes import (
+    descendants,
+    has_handler,
+    read_proc,
+    send_signal,
+    signals_in,
+    stat_fields,
+)
 from hpc_dl.launch.processes import process_environments
 
 #: A shell runs its trap only after the program that it waits for, so that program is signaled too.
@@ -91,6 +99,17 @@ def _relay_on_all_nodes() -> bool:
     return done.returncode == 0
 
 
+def _children_of_steps(job: str, own_step: str) -> list[int]:
+    """Return the processes that Slurm's daemons for the job's other steps have started."""
+    found = []
+    for name in filter(str.isdigit, os.listdir("/proc")):
+        if fields := stat_fields(name):
+            title = re.match(rf"slurmstepd: \[{job}\.(\d+)", read_proc(f"{fields[1]}/cmdline"))
+            if title and title[1] != own_step:
+                found.append(int(name))
+    return found
+
+
 def main() -> None:
     """Signal the programs of the job's other steps on this node."""
     job, own_step = os.environ["SLURM_JOB_ID"], os.environ["SLURM_STEP_ID"]
@@ -101,7 +120,9 @@ def main() -> None:
         and environment.get("SLURM_STEP_ID", own_step) != own_step
         and environment.get("SLURM_TASK_PID") == str(process)
     ]
-    programs, ignoring = _find_receivers(tasks)
+    # A task may have replaced its environment, as Apptainer and setproctitle do. Its daemon alone
+    # does not suffice either, because some sites hide the processes of other users.
+    programs, ignoring = _find_receivers([*tasks, *_children_of_steps(job, own_step)])
     send_signal([*programs, *ignoring], signal.SIGUSR1)
 
 
