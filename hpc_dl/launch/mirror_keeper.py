@@ -165,14 +165,15 @@ class Keeper:
             self.mirror.deliver(path, is_known or self.snapshot.is_hidden(path), copies=is_idle)
             self._linked.add(path)
             self._unlinked.discard(path)
-        elif os.path.lexists(path):
-            if path in self._linked:
+        elif path in self._linked:
+            if os.path.lexists(path):
                 # A purge or a user may remove links too, which must never cost any data.
                 self._unlinked.add(path)
                 self.snapshot.warn(f"a program has removed the job's link to {path}, which is kept")
-            else:
-                self.mirror.link(path)
-                self._linked.add(path)
+        # Outside the project, an entry may be a mount point whose server does not answer.
+        elif not self.snapshot.in_project(path) or os.path.lexists(path):
+            self.mirror.link(path)
+            self._linked.add(path)
 
     def undelivered(self) -> List[str]:
         """Return the entries that the job has created, and that exist only in the mirror."""
@@ -200,6 +201,8 @@ class Keeper:
         def stays(path: str) -> bool:
             if os.path.basename(path).startswith(".") or not self.snapshot.in_project(path):
                 return False
+            if not os.path.exists(path):
+                return False
             return os.path.isdir(path) or os.path.getmtime(path) >= started
 
         _clear(self.mirror.top, stays)
@@ -214,21 +217,31 @@ def _clear(top: str, stays: Callable[[str], bool] = lambda path: False) -> None:
     with suppress(OSError):
         snapshot = mirror.Snapshot("", os.path.join(own, mirror.MANIFEST))
         laid_out = {*snapshot.files, *snapshot.aliases}
-    for folder, directories, files in os.walk(top, topdown=False):
-        is_cache = os.path.basename(folder) == "__pycache__"
-        for place in (os.path.join(folder, name) for name in directories + files):
-            path = place[len(top) :]
-            with suppress(OSError):
-                if mirror.is_directory(place):
-                    os.rmdir(place)
-                elif mirror.link_target(place):
-                    if not os.path.exists(place) or not stays(path):
-                        os.remove(place)
-                elif is_cache or path in laid_out:
+    for place in _entries_below(top):
+        path = place[len(top) :]
+        is_cache = os.path.basename(os.path.dirname(place)) == "__pycache__"
+        with suppress(OSError):
+            if mirror.is_directory(place):
+                os.rmdir(place)
+            elif mirror.link_target(place):
+                if not stays(path):
                     os.remove(place)
+            elif is_cache or path in laid_out:
+                os.remove(place)
     shutil.rmtree(own, ignore_errors=True)
     with suppress(OSError):
         os.rmdir(top)
+
+
+def _entries_below(folder: str) -> List[str]:
+    """List a tree from the bottom up. Unlike ``os.walk``, this never looks at a link's target."""
+    found = []
+    with suppress(OSError), os.scandir(folder) as entries:
+        for entry in entries:
+            if entry.is_dir(follow_symlinks=False):
+                found += _entries_below(entry.path)
+            found.append(entry.path)
+    return found
 
 
 def restore_copies(snapshot: mirror.Snapshot) -> List[str]:

@@ -440,6 +440,31 @@ print(os.path.abspath("out/1/a"))
     assert not list(project.glob(".hpc-dl/*/usr"))
 
 
+def test_the_keeper_never_looks_at_a_neighbor_of_the_project(
+    project: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It may be the mount point of a server that is down, which would block the job."""
+    create(project, {"train.py": ""})
+    submit("train.py")
+    (mount := project.parent / f"{project.name}-archive").mkdir()
+    touched = []
+
+    def watch(function: Any, follows_links: bool) -> Any:
+        def watched(path: Any, **options: Any) -> Any:
+            if str(path) == str(mount) or (follows_links and str(path).endswith(str(mount))):
+                touched.append(path)
+            return function(path, **options)
+
+        return watched
+
+    monkeypatch.setattr(os, "stat", watch(os.stat, follows_links=True))
+    monkeypatch.setattr(os, "lstat", watch(os.lstat, follows_links=False))
+    keeper = mirror_keeper.build(Snapshot(str(project / "run" / snapshot.FOLDER)), "run")
+    assert keeper.mirror.target(str(mount)) == str(mount)
+    assert keeper.close(0)
+    assert (keeper.mirror.target(str(mount)), touched) == ("", [])
+
+
 def test_the_keeper_passes_changes_both_ways_and_never_deletes(project: Path) -> None:
     create(project, {"train.py": "", "kept/a": "", "gone": ""})
     submit("train.py")
