@@ -70,6 +70,8 @@ _ON_SERVERS = "state_on_servers"
 _STEPS = "strategy_steps"
 #: The key, in a rank's state, of the flags that tell which parameters the strategy was training.
 _TRAINED = "trained"
+#: The key of the flags that tell for which parameters a rank's optimizer had a state.
+_HAS_STATE = "has_state"
 #: The key of the global state in a ``state_dict`` that does not have torch's format.
 _GLOBAL_STATE = "strategy_state"
 _ONE_GRADIENT = (
@@ -414,13 +416,18 @@ class _StrategyOptimizer(SharedParamGroups):
         Every rank must call it after the same step.
         """
         self._stop_if_replaced()
-        return {**self._strategy_session.rank_state(), _TRAINED: np.array(self._model.learns)}
+        return {**self._strategy_session.rank_state(), **self._flags()}
 
     def rank_snapshot(self) -> Callable[[], dict[str, Any]]:
         """Capture ``rank_state()`` without leaving the device, and return a function to read it."""
         self._stop_if_replaced()
-        read, learns = self._strategy_session.rank_snapshot(), np.array(self._model.learns)
-        return lambda: {**read(), _TRAINED: learns}
+        read, flags = self._strategy_session.rank_snapshot(), self._flags()
+        return lambda: {**read(), **flags}
+
+    def _flags(self) -> dict[str, Array]:
+        state = getattr(self, "state", {})
+        has_state = [p in state for _, p in self._model.named]
+        return {_TRAINED: np.array(self._model.learns), _HAS_STATE: np.array(has_state)}
 
     def load_rank_states(self, states: Sequence[dict[str, Any]], rank: int, size: int) -> None:
         """Load per-rank state. If the world size has changed, the strategy restarts.
@@ -438,6 +445,12 @@ class _StrategyOptimizer(SharedParamGroups):
                 # now, the next step ends that round, as it would have without the interruption.
                 session.stop()
                 self._model = self._model.training(learns)
+        if is_exact and len(own.get(_HAS_STATE, ())) == len(self._model.named):
+            # Where this rank has never had a gradient, a checkpoint supplies another rank's state.
+            state = getattr(self, "state", {})
+            for (_, p), has_state in zip(self._model.named, own[_HAS_STATE], strict=True):
+                if not has_state and p in state:
+                    del state[p]
         session.load_rank_states(states, rank, size)
         session.finish_through(self.finish)
         loaded = self._model.loaded

@@ -140,3 +140,10 @@ def test_post_local_sgd_counts_the_steps_of_a_single_rank():
     with training(POST_LOCAL, size=1) as machine:
         train(machine, 3)
         machine.checkpoint_and_resume(size=2)
+
+
+@pytest.mark.parametrize("size", [2, 3])
+def test_a_rank_without_optimizer_state_takes_that_of_others_only_on_another_size(size):
+    with training(DILOCO) as machine:
+        machine.train_with_skipped_batch(rank=0, passes="all", clip=None)
+        machine.checkpoint_and_resume(size=size)

@@ -251,6 +251,10 @@ class Replicas:
         """Continue exactly, or on another number of ranks from the global model."""
         states, rounds = copy.deepcopy(saved)
         is_exact = len(states) == len(self.learners)
+        if not is_exact:  # Each parameter gets the optimizer state of the lowest rank that has one.
+            first, *others = (optimizer["state"] for _, optimizer, *_ in states)
+            for other in others:
+                first.update({number: x for number, x in other.items() if number not in first})
         for rank, learner in enumerate(self.learners):
             learner.load(states[rank if is_exact else 0])
         self.rounds = rounds
