@@ -8,7 +8,7 @@ import functools
 import os
 from abc import abstractmethod
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
 from typing import Any
@@ -61,9 +61,8 @@ def _may_be_non_blocking() -> bool:
     """Return False if the user has chosen NCCL's mode, or if its non-blocking mode is faulty."""
     if "TORCH_NCCL_USE_COMM_NONBLOCKING" in os.environ:  # torch would prefer our option to it.
         return False
-    version: Callable[[], tuple[int, ...]] = nccl.version
     # In NCCL 2.26, which comes with torch 2.7, that mode hangs at random (pytorch/pytorch#153960).
-    return not (dist.is_nccl_available() and version()[:2] == (2, 26))
+    return not (dist.is_nccl_available() and nccl.version()[:2] == (2, 26))
 
 
 def make_backend(
