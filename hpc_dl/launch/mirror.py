@@ -177,6 +177,14 @@ class Snapshot:
         """Return the place of a file's copy."""
         return os.path.join(self.folder, FILES) + path
 
+    def text_of(self, alias: str) -> str:
+        """Return the text that one of the user's links gets in a mirror."""
+        return os.path.relpath(self.aliases[alias], os.path.dirname(alias))
+
+    def is_copied(self, path: str) -> bool:
+        """Return whether a mirror begins with its own version of a file or link."""
+        return path in self.files or path in self.aliases
+
     def in_project(self, path: str) -> bool:
         """Return whether a path lies in a directory that was searched for code."""
         return any(is_below(path, root) for root in self.roots)
@@ -282,14 +290,26 @@ class Mirror:
         os.replace(temporary, self.top + path)
 
     def is_written(self, path: str) -> bool:
-        """Return whether the mirror's copy of a file is no longer as it was laid out."""
-        then, _, content = self.snapshot.files[path].rpartition(" ")
-        return stamp(self.top + path) != then and checksum(self.top + path) != content
+        """Return whether the mirror's copy of a file or link is no longer as it was laid out."""
+        place = self.top + path
+        if path in self.snapshot.aliases:
+            if not stat.S_ISLNK(_mode(place)) or os.readlink(place) != self.snapshot.text_of(path):
+                return True
+        else:
+            then, _, content = self.snapshot.files[path].rpartition(" ")
+            if stamp(place) == then:
+                return False
+            if checksum(place) != content:
+                return True
+        # The job may have removed it, and then created it again as it was.
+        return not os.path.lexists(path) and path in self.snapshot.written()
 
     def claim(self, path: str) -> None:
         """Record that the job writes a path, so that later starts see the project's version."""
         snapshot = self.snapshot
-        is_tracked = path in snapshot.files or path in snapshot.watched or snapshot.is_hidden(path)
+        is_tracked = (
+            snapshot.is_copied(path) or path in snapshot.watched or snapshot.is_hidden(path)
+        )
         if is_tracked and path not in snapshot.own:
             snapshot.own[path] = ""
             snapshot.append(WRITTEN, path + "\0")
@@ -320,7 +340,7 @@ class Mirror:
         """Replace the copies at or below a path by links, because the job is changing them."""
         snapshot = self.snapshot
         if path in snapshot.directories:
-            files = [file for file in snapshot.files if is_below(file, path)]
+            files = [file for file in (*snapshot.files, *snapshot.aliases) if is_below(file, path)]
         else:
             files = [path]
         for file in files:
@@ -329,7 +349,9 @@ class Mirror:
                 continue
             self.keep_edit(file)
             self.claim(file)
-            if file in snapshot.files and stat.S_ISREG(_mode(self.top + file)):
+            mode = _mode(self.top + file)
+            is_link = file in snapshot.aliases and stat.S_ISLNK(mode)
+            if is_link or (file in snapshot.files and stat.S_ISREG(mode)):
                 if os.path.lexists(file) and not self.is_written(file):
                     self.relink(file)
                 else:
@@ -392,7 +414,7 @@ class Mirror:
             self.relink(path)
 
     def _destination(self, path: str, replaces: bool, entry: str = "") -> str:
-        if not os.path.lexists(path) or (replaces and not os.path.isdir(path)):
+        if not os.path.lexists(path) or (replaces and not is_directory(path)):
             return path
         other = _beside(path)
         if entry and os.path.isfile(path) and os.lstat(entry).st_mtime >= os.stat(path).st_mtime:

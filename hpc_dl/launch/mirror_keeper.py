@@ -38,21 +38,24 @@ SETTLING_LOOKS = 5
 WRAPPED = ("cp", "find", "mv", "rm", "rsync", "tar")
 #: Runs the program of its own name on the targets of the mirror's links among its arguments.
 #: A program that records or matches paths gets the same arguments, and is told to follow links.
+#: The reader first looks at the arguments that may be copies or mirrored directories.
 WRAPPER = r"""#!/bin/sh
 top=${0%/*/*/*} program=${0##*/} links=
 PATH=${PATH##*"${0%/*}":}
-mode=$program left=$#
+mode=$program follows=
 case $program:" $* " in cp:*" --parents "*) mode=parents ;; esac
 for word do
+    case $program in mv | rm) [ -e "$word" ] ;; *) [ -d "$word" ] ;; esac || continue
+    follows=$(python3 -BES "${0%/*/*}/sitecustomize.py" "$program" "$@") || exit
+    break
+done
+option=${follows:+-L}
+for word do
     shift
-    link=${word%/} left=$((left - 1))
-    if [ "$mode" = mv ] && [ $left -gt 0 ] && [ -d "$link" ] && [ ! -L "$link" ]; then
-        place=$(CDPATH= cd -P -- "$link" && pwd -P)
-        if [ "${place#"$top"/}" != "$place" ] && [ -n "$(find "$place" -lname '/./*')" ]; then
-            echo "hpc-dl: mv cannot move $link, which is part of the code snapshot; use" \
-                "Python's os.rename, or submit with --no-snapshot" >&2
-            exit 1
-        fi
+    link=${word%/}
+    if [ "$program$option$word" = cp-L-- ]; then
+        set -- "$@" -L
+        option=
     fi
     if [ -L "$link" ]; then
         target=$(readlink -- "$link")
@@ -65,14 +68,14 @@ for word do
     fi
     set -- "$@" "$word"
 done
-[ -n "$links" ] || exec "$program" "$@"
+[ -n "$links$follows" ] || exec "$program" "$@"
 case $mode in
-    parents) exec cp "$@" -H ;;
+    parents) exec cp "$@" "${option:--H}" ;;
     rsync) exec rsync --copy-unsafe-links "$@" ;;
     tar) TAR_OPTIONS="--dereference $TAR_OPTIONS" exec tar "$@" ;;
-    find) exec find -H "$@" ;;
+    find) exec find "${option:--H}" "$@" ;;
 esac
-"$program" "$@"
+"$program" "$@" $option
 code=$?
 printf %s "$links" | while IFS= read -r place; do
     [ -e "$place" ] || [ -L "${place#"$top"}" ] || rm -f -- "$place"
@@ -134,10 +137,10 @@ class Keeper:
         linked = set(targets.values())  # A program may have renamed a link.
         for name in self._names[folder]:
             path = os.path.join(folder, name)
-            if path in self.snapshot.directories or path in self.snapshot.aliases:
+            if path in self.snapshot.directories:
                 continue
             if name not in inside:
-                is_left_out = path in self.snapshot.files or self.snapshot.is_hidden(path)
+                is_left_out = self.snapshot.is_copied(path) or self.snapshot.is_hidden(path)
                 is_moving = path in linked or f"{mirror.HOME}-" in name
                 if not (is_left_out or is_moving or path in self._unlinked):
                     found.add((path, 0))
@@ -145,7 +148,7 @@ class Keeper:
                 self._linked.add(path)
                 if name not in outside and not os.path.lexists(path):
                     found.add((path, 0))
-            elif path not in self.snapshot.files or self.mirror.is_written(path):
+            elif not self.snapshot.is_copied(path) or self.mirror.is_written(path):
                 with suppress(FileNotFoundError):
                     found.add((path, os.lstat(self.mirror.top + path).st_ino))
         return found
@@ -161,7 +164,7 @@ class Keeper:
             if not os.path.lexists(target):
                 self._linked.discard(target)
         elif os.path.lexists(place):
-            is_known = path in self._linked or path in self.snapshot.files
+            is_known = path in self._linked or self.snapshot.is_copied(path)
             self.mirror.deliver(path, is_known or self.snapshot.is_hidden(path), copies=is_idle)
             self._linked.add(path)
             self._unlinked.discard(path)
@@ -299,8 +302,8 @@ def _fill(snapshot: mirror.Snapshot, top: str) -> None:
             # Copying a run directory loses the times, by which caches recognize a file.
             modified = int(facts.split()[1])
             os.utime(top + path, ns=(int(time.time() * 1e9), modified))
-        for path, target in snapshot.aliases.items():
-            os.symlink(os.path.relpath(target, os.path.dirname(path)), top + path)
+        for path in snapshot.aliases:
+            os.symlink(snapshot.text_of(path), top + path)
         for source, name in ((LIBRARY, LIBRARY), (READER, "sitecustomize.py")):
             shutil.copyfile(os.path.join(snapshot.folder, source), os.path.join(own, name))
         os.makedirs(os.path.join(own, mirror.PROGRAMS), exist_ok=True)

@@ -7,7 +7,8 @@ the mirror, so that it takes effect in the project; see `hpc_dl.launch.mirror`. 
 
 A mirror holds a copy of this file as ``sitecustomize.py``, through which it reaches the Python
 processes that a rank starts. Those may belong to another environment, so this file must run on
-Python 3.6, and imports no module that a script might shadow.
+Python 3.6, and imports no module that a script might shadow. The wrappers of ``cp``, ``rm`` and
+similar programs run that copy as a script.
 """
 
 import _thread
@@ -26,6 +27,8 @@ else:
 #: These name the snapshot's directory and its mirror in a job.
 VARIABLE, MIRROR = "HPC_DL_SNAPSHOT", "HPC_DL_MIRROR"
 _WRITES = os.O_WRONLY | os.O_RDWR | os.O_CREAT
+#: The most entries that are searched for the user's own links before a program runs.
+_MAX_SEARCHED = 5000
 
 
 class _Wrapper:
@@ -101,6 +104,7 @@ class Reader:
         self.top, self.snapshot = top, self.mirror.snapshot
         self._is_first = os.environ.get("RANK", os.environ.get("SLURM_PROCID", "0")) == "0"
         self._names = {os.path.basename(path) for path in self.snapshot.files}
+        self._aliases = {os.path.basename(path) for path in self.snapshot.aliases}
         self._checked: Set[str] = set()
         self._busy: Set[object] = set()
         self._handlers = {
@@ -218,7 +222,8 @@ class Reader:
             if entry == os.path.dirname(entry):
                 return "", False, False
             entry = os.path.dirname(entry)
-        if os.path.basename(entry) in mirror.PRIVATE or entry in self.snapshot.aliases:
+        follows_alias = entry in self.snapshot.aliases and not (is_exact and entry == path)
+        if os.path.basename(entry) in mirror.PRIVATE or follows_alias:
             return "", False, False
         return entry, is_inside, entry == path
 
@@ -228,10 +233,16 @@ class Reader:
             return "", False
         # Heartbeats and checkpoints are renamed all the time, and must cost no further request.
         text = os.fsdecode(name)
-        if not (self._locate(text)[2] or ".." in text or os.path.basename(text) in self._names):
+        last = os.path.basename(text)
+        if not (
+            self._locate(text)[2] or ".." in text or last in self._names or last in self._aliases
+        ):
             return "", False
         path, is_inside, is_whole = self._locate(name, is_exact=True)
-        return (path, is_inside) if is_whole else ("", False)
+        # A directory that the job has replaced is a link, whose entries are the project's own.
+        if is_whole and (is_inside or self.mirror.holds(os.path.dirname(path))):
+            return path, is_inside
+        return "", False
 
     def _connect(self, path: str) -> None:
         """Link an entry that exists in the project, or that the job has created as a directory."""
@@ -332,6 +343,8 @@ class Reader:
     def _rmdir(self, name: "Any", dir_fd: int) -> None:
         path, is_inside = self._whole(name, dir_fd)
         if is_inside:
+            if path in self.snapshot.directories and not os.listdir(self.top + path):
+                self._take(path)
             self._connect(path)
             if self.mirror.target(path) == path:
                 os.rmdir(path)
@@ -393,6 +406,66 @@ class Reader:
                 # After an OSError, shutil.move would copy the link and then remove its target.
                 self.mirror.link(old)
                 raise RuntimeError(f"cannot move {old}: {error}") from error
+
+    # --- programs that do not follow links ----------------------------------------------------
+
+    def prepare_program(self, program: str, words: "Sequence[str]") -> bool:
+        """Prepare the arguments of a wrapped program; return whether it must follow all links."""
+        names = list(words)
+        has_target = any(word.startswith("--target-directory=") for word in words)
+        if program in ("cp", "mv") and "-t" in names[:-1]:  # A destination stays as it is.
+            del names[names.index("-t") + 1]
+        elif program in ("cp", "mv", "rsync") and not has_target:
+            del names[max((n for n, x in enumerate(names) if not x.startswith("-")), default=-1)]
+        if program in ("mv", "rm"):
+            for name in names:
+                self._take_copy(program, name)
+            return False
+        folders = [name for name in names if os.path.isdir(name)]
+        affected = [name for name in folders if self._has_links(name)]
+        if affected and self._may_have_own_links(folders):
+            self.snapshot.warn(
+                f"{program} sees links in place of the data in {affected[0]}, which is part of the "
+                "code snapshot; name the data itself, or submit with --no-snapshot"
+            )
+            return False
+        return bool(affected)
+
+    def _take_copy(self, program: str, name: str) -> None:
+        """Turn a copy or mirrored directory into a link, which the wrapper then follows."""
+        path, is_inside, is_whole = self._locate(name, is_exact=True)
+        if not (is_inside and is_whole and os.path.lexists(name)):
+            return
+        if path in self.snapshot.directories:
+            if mirror.is_below(self.snapshot.cwd, path) or name.rstrip(os.sep).endswith("."):
+                sys.exit(f"hpc-dl: {program} refuses {name}; submit with --no-snapshot")
+            self._take(path)
+        elif self.snapshot.is_copied(path):
+            self._take(path)
+
+    def _has_links(self, name: str) -> bool:
+        """Return whether a path names a mirrored directory with some of the mirror's links."""
+        place = os.path.realpath(name)
+        return not os.path.islink(name) and any(
+            self.mirror.target(os.path.join(folder, entry))
+            for folder in self.snapshot.directories
+            if mirror.is_below(self.top + folder, place)
+            for entry in mirror.list_names(self.top + folder)
+        )
+
+    def _may_have_own_links(self, folders: "Sequence[str]") -> bool:
+        """Return whether following all links might lead a program out of some directories."""
+        pending, searched = list(folders), 0
+        while pending:
+            path = pending.pop()
+            if os.path.islink(self._target(path) or path):
+                return True
+            names = mirror.list_names(path, _MAX_SEARCHED)
+            pending += [os.path.join(path, name) for name in names]
+            searched += len(names)
+            if searched >= _MAX_SEARCHED:
+                return True
+        return False
 
     # --- functions that do not follow links ---------------------------------------------------
 
@@ -464,6 +537,8 @@ class Reader:
         try:
             return function(path, *arguments[1:], **options)
         finally:
+            if path in self.snapshot.directories:  # The job has removed it before.
+                self._plainly(self.mirror.link, path)
             self._plainly(self._connect, path)
 
     def _vacancy(self, name: "Any") -> str:
@@ -591,3 +666,7 @@ def _customize_site() -> None:
 
 if __name__ == "sitecustomize":
     _customize_site()
+elif __name__ == "__main__":
+    _top = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
+    if Reader(_top).prepare_program(sys.argv[1], sys.argv[2:]):
+        sys.stdout.write("follow")

@@ -540,9 +540,11 @@ def submit_environment(script: str, environ: Mapping[str, str]) -> dict[str, str
         without.add("SLURM_CLUSTERS")
     inside = "SLURM_JOB_ID" in environ
     if folder := environ.get(snapshot_reader.VARIABLE):  # The new job has its own snapshot.
-        own = (folder, os.path.join(environ.get(snapshot_reader.MIRROR, folder), mirror.HOME))
-        paths = [x for x in environ.get("PYTHONPATH", "").split(os.pathsep) if x not in own]
-        environ = {**environ, "PYTHONPATH": os.pathsep.join(paths)}
+        files = os.path.join(environ.get(snapshot_reader.MIRROR, folder), mirror.HOME)
+        own = (folder, files, os.path.join(files, mirror.PROGRAMS))
+        for variable in environ.keys() & {"PATH", "PYTHONPATH"}:
+            paths = [x for x in environ[variable].split(os.pathsep) if x not in own]
+            environ = {**environ, variable: os.pathsep.join(paths)}
         without |= {snapshot_reader.VARIABLE, snapshot_reader.MIRROR}
     return {
         name: value

@@ -713,18 +713,61 @@ def test_the_resume_guard_knows_a_save_by_its_path_in_the_project(
     guard(overwrite)
 
 
-def test_programs_keep_their_options_and_make_no_false_backup(project: Path) -> None:
-    script = """\
-import os
-print(os.system("cp -r --parents ckpt data") == 0, os.system("mv exp exp.bak") == 0)
+#: Changes directories of earlier experiments, which are mirrored because they hold a configuration.
+EXPERIMENTS = """\
+import os, shutil, subprocess
+from pathlib import Path
+def shell(command):
+    print(sorted(subprocess.check_output(command, shell=True).split()))
+shutil.rmtree("a"); os.makedirs("a"); Path("a/log").write_text("2")
+os.mkdir("a/new"); os.rename("a/new", "a/best"); shutil.rmtree("a/best")
+os.rename("b", "b.old"); os.mkdir("b"); Path("b/config.yaml").write_text("2")
+os.remove("c/config.yaml"); os.remove("c/weights"); os.rmdir("c")
+os.remove("latest"); os.symlink("b", "latest"); print(os.readlink("latest"))
+os.remove("same"); os.symlink("g", "same")
+shell("ln -sfn b newest; ln -sfn b current; cp -r --parents ckpt data")
+shell("rm -rf d/; mkdir d; printf 1 > d/config.yaml; mv e e.old; mv -t data f; rm own.yaml")
+shell("cp -a -- g tuned; printf 2 > tuned/weights; find g -type f; tar c g | tar xO g/weights")
 """
-    names = ["ckpt/a", "data/x", "exp/config.yaml", "exp/weights"]
-    create(project, {"train.py": script} | dict.fromkeys(names, "1"))
+
+
+def test_a_job_changes_mirrored_directories_and_links_as_without_a_snapshot(
+    project: Path, tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    names = [f"{folder}/{name}" for folder in "abcdefg" for name in ("config.yaml", "weights")]
+    files = dict.fromkeys([*names, "own.yaml", "ckpt/a", "data/x"], "1") | {"train.py": EXPERIMENTS}
+    links = {"latest": "g", "same": "g", "newest": "g", "current": "data"}
+    control, subject = tmp_path_factory.mktemp("control"), tmp_path_factory.mktemp("subject")
+    for folder in (control, subject):
+        create(folder, files)
+        for name, target in links.items():
+            (folder / name).symlink_to(target)
+    monkeypatch.chdir(control)
+    expected = python("train.py").stdout
+    monkeypatch.chdir(subject)
     submit("train.py")
-    done = start()
-    assert (done.stdout, "--no-snapshot" in done.stderr) == ("True False\n", True)
-    assert not (project / "data/ckpt").is_symlink()
-    assert (project / "data/ckpt/a").read_text() == (project / "exp/weights").read_text() == "1"
+    (subject / "calls").unlink()  # The stand-in for sbatch has written it.
+    assert start().stdout == expected
+    assert tree(subject) == tree(control)
+    for name in links:
+        assert (subject / name).readlink() == (control / name).readlink()
+    with job() as variables:  # A restart sees the job's link, and not the submitted one.
+        assert Path(f"{variables['HPC_DL_MIRROR']}{subject}/latest/config.yaml").read_text() == "2"
+
+
+def test_a_program_never_follows_the_users_own_links_unasked(project: Path) -> None:
+    script = "import os; os.system('find exp -name x -delete')"
+    create(project, {"train.py": script, "exp/config.yaml": "", "exp/logs/a": "", "data/x": ""})
+    (project / "exp/logs/data").symlink_to(project / "data")
+    submit("train.py")
+    start()
+    assert (project / "data/x").exists()
+    assert "--no-snapshot" in " ".join(snapshot.describe_gaps(project / "run", is_active=False))
+
+
+def test_a_job_that_a_rank_submits_has_no_wrappers() -> None:
+    inside = {"HPC_DL_SNAPSHOT": "/s", "HPC_DL_MIRROR": "/m", "PATH": "/m/.hpc-dl/bin:/bin"}
+    assert submit_environment("", inside)["PATH"] == "/bin"
 
 
 def test_an_edit_that_the_job_replaces_is_kept_outside_the_snapshot(project: Path) -> None:
