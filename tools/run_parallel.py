@@ -6,10 +6,10 @@
 
 Without a path the files of each framework get launches of their own; those of Keras one for each
 of its backends. Over MPI one launch holds worlds of all sizes (`worlds.py`); Horovod has one in a
-process. Tests with many cases run each in one of the worlds, and Keras on TensorFlow has one size;
-over Horovod only its conformance and parity are tested, each framework on another size. With --all
-everything is, on all sizes, and the tests that are marked as slow run, too. What is not an option
-of this program goes to pytest.
+process. Tests with many cases run each in one of the worlds, and TensorFlow and Keras have one
+size. Over Horovod only its conformance and parity are tested, each framework on another size. With
+--all everything is, on all sizes, and the tests that are marked as slow run, too. What is not an
+option of this program goes to pytest.
 
 With --device, two ranks run the tests that use the fixture `device`, and those of tests/device, on
 the simulated accelerator or on real GPUs. The package chooses the communicator, as for a user.
@@ -143,13 +143,10 @@ def launches(
     for comm in comms:
         if comm.partition(":")[0] == "mpi":
             worlds = tuple(pack(sizes))
-            # Keras on TensorFlow takes longest; the code below it has all sizes in other launches.
             few = min((size for size in sizes if size > 1), default=1)
-            # JAX cannot change its ranks within a process.
             plan += [
                 Launch(group, comm, few, (str(few),))
-                if group.keras_backend == "jax"
-                or (group.keras_backend == "tensorflow" and not everything)
+                if _has_one_size(group, everything)
                 else Launch(group, comm, max(sizes), worlds)
                 for group in chosen
             ]
@@ -160,6 +157,14 @@ def launches(
             several = [size for size in sizes if size > 1] or sizes
             plan += [Launch(*pair) for pair in zip(on_it, cycle([comm]), cycle(several))]
     return plan
+
+
+def _has_one_size(group: Group, everything: bool) -> bool:
+    """Return whether a group runs in only one world over MPI."""
+    if group.keras_backend == "jax":  # JAX cannot change its ranks within a process.
+        return True
+    # These take longest, and the code below them has all sizes in the other launches.
+    return not everything and (group.name == "tensorflow" or bool(group.keras_backend))
 
 
 def of_horovod(group: Group) -> Group:

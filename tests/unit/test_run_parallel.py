@@ -118,7 +118,8 @@ def test_one_launch_over_mpi_holds_worlds_of_all_sizes(launches: Launches) -> No
         (r.environment.get("KERAS_BACKEND"), r.environment[worlds.WORLDS])
         for r in launches.requests
     ]
-    assert set(seen) == {(None, "3,2+1"), ("tensorflow", "2"), ("torch", "3,2+1"), ("jax", "2")}
+    on_keras = {(backend, "2") for backend in ("tensorflow", "torch", "jax")}
+    assert set(seen) == {(None, "3,2+1"), (None, "2"), *on_keras}
     assert len(launches.requests) == len(run_parallel.groups(Path(HERE).parents[1] / "parallel"))
 
 
