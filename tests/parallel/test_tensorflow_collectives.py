@@ -362,7 +362,7 @@ def test_the_backward_pass_of_a_function_keeps_its_collectives_in_order(sent):
         patch.setattr(tf, "numpy_function", lambda *a: calls.append(original(*a)) or calls[-1])
         np.testing.assert_array_equal(gradient(lambda f: f, function, mine()), expected)
     backward = [outputs[0].op for outputs in calls[1:]]
-    assert len(backward) == 4
+    assert len(backward) == 1 + 4  # The first call tells `count_samples` of the collectives.
     for earlier, later in itertools.pairwise(backward):
         assert earlier in get_backward_walk_ops([later], control_inputs=True)
 
