@@ -928,7 +928,15 @@ def _watch_for_unwrapped_optimizers() -> None:
     """Start to look for another optimizer that takes the steps which the wrapped one has not."""
     from hpc_dl.torch.sync.unwrapped import watch_all_optimizers
 
-    watch_all_optimizers()
+    watch_all_optimizers(_find_steps)
+
+
+def _find_steps(parameters: list[torch.Tensor]) -> list[bool] | None:
+    """Implement ``unwrapped.FindSteps``. The hooks of a synchronizer outlive it."""
+    hooks = (hook for p in parameters for hook in (p._post_accumulate_grad_hooks or {}).values())
+    if not any(isinstance(getattr(hook, "__self__", None), ReadyGradients) for hook in hooks):
+        return None
+    return [x.is_stepping for x in synchronizers_of([("", p) for p in parameters])]
 
 
 def _is_sharded(grad: torch.Tensor) -> bool:

@@ -6,6 +6,7 @@ once a backward pass has had no step of the wrapped optimizer, so other scripts 
 
 import logging
 import weakref
+from collections.abc import Callable
 from functools import cache
 from typing import Any
 
@@ -13,35 +14,38 @@ import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from hpc_dl.core.dynamo import inlined
-from hpc_dl.torch.sync.synchronizer import ReadyGradients, synchronizers_of
 from hpc_dl.world import current, is_initialized
+
+#: Returns, for each wrapped optimizer that has some parameters, whether it is within its ``step``.
+#: The result is empty if all have been deleted, and None if there has never been one.
+FindSteps = Callable[[list[torch.Tensor]], list[bool] | None]
 
 log = logging.getLogger("hpc_dl")
 _warned = weakref.WeakSet[torch.optim.Optimizer]()
 
 
 @cache
-def watch_all_optimizers() -> None:
+def watch_all_optimizers(find_steps: FindSteps) -> None:
     """Check the steps of all optimizers from now on."""
-    register_optimizer_step_post_hook(_after_step)
+
+    @inlined
+    def after_step(
+        optimizer: torch.optim.Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> None:
+        if not torch.compiler.is_compiling() and is_initialized() and current().comm.rank == 0:
+            closure = args[1] if len(args) > 1 else kwargs.get("closure")
+            _check(optimizer, closure is not None, find_steps)
+
+    register_optimizer_step_post_hook(after_step)
 
 
-@inlined
-def _after_step(
-    optimizer: torch.optim.Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
-) -> None:
-    if torch.compiler.is_compiling() or not is_initialized() or current().comm.rank != 0:
-        return
+def _check(optimizer: torch.optim.Optimizer, has_closure: bool, find_steps: FindSteps) -> None:
     is_wrapped = hasattr(optimizer, "_synchronizer") or hasattr(optimizer, "_strategy_session")
     if is_wrapped or optimizer in _warned:
         return
-    named = [("", p) for group in optimizer.param_groups for p in group["params"] if _is_hooked(p)]
-    if not named:
-        return
-    synchronizers = synchronizers_of(named)
-    closure = args[1] if len(args) > 1 else kwargs.get("closure")
+    stepping = find_steps([p for group in optimizer.param_groups for p in group["params"]])
     # A wrapped optimizer that still exists reduces the gradients, but not another's loss.
-    if synchronizers and (closure is None or any(x.is_stepping for x in synchronizers)):
+    if stepping is None or any(stepping) or (stepping and not has_closure):
         return
     _warned.add(optimizer)
     log.warning(
@@ -49,11 +53,5 @@ def _after_step(
         "Unless the script averages %s itself, each rank trains its own model. Write optimizer = "
         "hvd.DistributedOptimizer(optimizer), and step the result",
         type(optimizer).__name__,
-        "the closure's loss" if synchronizers else "the gradients",
+        "the closure's loss" if stepping else "the gradients",
     )
-
-
-def _is_hooked(p: torch.Tensor) -> bool:
-    """Return whether a parameter has had a synchronizer, whose hook outlives it."""
-    hooks = (p._post_accumulate_grad_hooks or {}).values()
-    return any(isinstance(getattr(hook, "__self__", None), ReadyGradients) for hook in hooks)
