@@ -147,3 +147,9 @@ def test_a_rank_without_optimizer_state_takes_that_of_others_only_on_another_siz
     with training(DILOCO) as machine:
         machine.train_with_skipped_batch(rank=0, passes="all", clip=None)
         machine.checkpoint_and_resume(size=size)
+
+
+def test_clipping_before_a_late_reduction_is_refused_when_a_rank_skips_its_batch():
+    with training(Options(), size=3, refusal="optimizer.synchronize()") as machine:
+        machine.train(steps=2, clearing=("model", True), branch="separate", clip=False)
+        machine.train_with_skipped_batch(clip="at once", passes="last", rank=-1)

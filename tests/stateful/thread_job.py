@@ -17,6 +17,9 @@ T = TypeVar("T")
 
 #: A call takes milliseconds, so ranks that need this long are waiting for each other.
 HANG_SECONDS = 60
+#: The one error that a rank with a skipped batch does not share. Telling it would cost a collective
+#: in every step, so it waits for the others until the launcher ends the job.
+UNSHARED_ERROR = "but before it was reduced"
 
 
 class RefusedError(Exception):
@@ -58,6 +61,10 @@ class ThreadJob:
             queue.put((function, future))
         done, _ = futures.wait(calls, HANG_SECONDS, futures.FIRST_EXCEPTION)
         errors = [call.exception() for call in done if call.exception() is not None]
+        if errors and _is_refusal(errors[0]) and UNSHARED_ERROR in str(errors[0]):
+            self._group.abort()
+            futures.wait(calls, HANG_SECONDS)
+            raise RefusedError(str(errors[0])) from errors[0]
         if errors and all(map(_is_refusal, errors)):
             done, _ = futures.wait(calls, HANG_SECONDS)
             errors = [call.exception() for call in done if call.exception() is not None]
