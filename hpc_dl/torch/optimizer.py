@@ -285,15 +285,16 @@ class _Distributed(SharedParamGroups):
             self._synchronize(in_step=True)
             # An optimizer that branches on the loss must take the same branch on all ranks.
             if self._synchronizer.combines and isinstance(loss, torch.Tensor):
-                return average(loss.detach())
+                return combine(loss.detach())
             if self._synchronizer.combines and isinstance(loss, Real):
-                return average(torch.tensor(float(loss), dtype=torch.float64, device="cpu")).item()
+                return combine(torch.tensor(float(loss), dtype=torch.float64, device="cpu")).item()
             return loss
 
-        def average(loss: torch.Tensor) -> torch.Tensor:
-            weighted = self._synchronizer.weighted(loss)
-            process_set = self._synchronizer.options.process_set
-            return allreduce(weighted, op=Op.AVERAGE, process_set=process_set)
+        def combine(loss: torch.Tensor) -> torch.Tensor:
+            weighted, options = self._synchronizer.weighted(loss), self._synchronizer.options
+            # A line search needs the loss of which the reduced gradients are the derivative.
+            op = Op.SUM if options.op is Op.SUM else Op.AVERAGE
+            return allreduce(weighted, op=op, process_set=options.process_set)
 
         return reduced
 

@@ -105,6 +105,23 @@ def test_optimizers_that_were_wrapped_together_take_turns(first, device):
     assert_like_one_process(script, device)
 
 
+@pytest.mark.parametrize("is_number", [False, True])
+def test_a_line_search_sees_the_loss_whose_gradients_were_summed(is_number, device):
+    def script(run):
+        optimizer = run.optimizer(lbfgs, op=hvd.Sum)
+
+        def closure():
+            optimizer.zero_grad()
+            loss = (run.net(run.x) - run.x.sin()).square().sum()
+            loss.backward()
+            return loss.item() if is_number else loss.detach()
+
+        for _ in range(2):
+            optimizer.step(closure)
+
+    assert_like_one_process(script, device)
+
+
 @several_ranks
 @pytest.mark.parametrize("keeps_first", [True, False])
 @pytest.mark.parametrize("is_wrapped", [True, False])
