@@ -39,7 +39,7 @@ from hpc_dl.observe.divergence import Divergence
 from hpc_dl.torch.transformers.checkpoints import check_owner, mark_owner
 from hpc_dl.torch.transformers.patches import constructed_trainer, move_to_end, running_trainer
 from hpc_dl.torch.transformers.resume import Resumption
-from hpc_dl.torch.transformers.steps import TrainerSteps
+from hpc_dl.torch.transformers.steps import TrainerSteps, checkpoint_folder
 from hpc_dl.world import current
 
 log = logging.getLogger("hpc_dl")
@@ -368,7 +368,7 @@ class CheckpointCallback(TrainerCallback):
 
     def _complete_checkpoint(self, step: int) -> Path:
         """Add the position in the data to the checkpoint that the Trainer has just written."""
-        checkpoint = Path(self._trainer._get_output_dir(self._trainer._trial), f"checkpoint-{step}")
+        checkpoint = checkpoint_folder(self._trainer)
         self._run.save(checkpoint)
         if hvd.rank() == 0:
             mark_owner(checkpoint)

@@ -27,6 +27,7 @@ from hpc_dl.checkpoint.format.tensors import type_name, type_of
 from hpc_dl.checkpoint.format.tree import flatten, unflatten
 from hpc_dl.checkpoint.snapshot import host_array
 from hpc_dl.errors import CheckpointError
+from hpc_dl.torch.transformers.adapters import load_trained
 from hpc_dl.torch.transformers.patches import unwrap_epochs, wrap_epochs
 
 log = logging.getLogger("hpc_dl")
@@ -83,6 +84,7 @@ class Resumption:
         self._initial_attributes = self._unsaved_attributes()
         self.release()
         if checkpoint is not None:
+            load_trained(trainer, Path(checkpoint))
             self._restore_callbacks()
             self._resume(Path(checkpoint))
 

@@ -4,12 +4,19 @@ import functools
 import inspect
 from collections.abc import Callable
 from contextlib import ExitStack
+from pathlib import Path
 from typing import Any
 
 import torch
 
 from hpc_dl.core.compiled_names import uncompiled
 from hpc_dl.torch.patches import with_attribute
+from hpc_dl.torch.transformers.adapters import save_trained
+
+
+def checkpoint_folder(trainer: Any) -> Path:
+    """Return the directory in which the Trainer saves its current step."""
+    return Path(trainer._get_output_dir(trainer._trial), f"checkpoint-{trainer.state.global_step}")
 
 
 class TrainerSteps:
@@ -38,6 +45,8 @@ class TrainerSteps:
 
         Transformers 5 saves some models under their old names, which its Trainer then ignores.
         """
+        # This comes first, because the Trainer's last file marks the checkpoint as complete.
+        save_trained(self._trainer, checkpoint_folder(self._trainer))
         model = uncompiled(self._trainer.model)
         save = getattr(model, "save_pretrained", None)
         if save is None or "save_original_format" not in inspect.signature(save).parameters:

@@ -220,3 +220,51 @@ def test_weights_that_transformers_renames_when_saving_are_restored(tmp_path):
     transformers.Trainer(model, arguments, train_dataset=data, callbacks=callbacks).train()
     loaded = type(model).from_pretrained(tmp_path / "checkpoint-2")
     torch.testing.assert_close(loaded.state_dict(), model.state_dict())
+
+
+@pytest.mark.parametrize("event", ["resume", "rollback"])
+def test_what_trains_beside_an_adapter_is_restored(tmp_path, event):
+    peft = pytest.importorskip("peft")
+    import transformers
+
+    from hpc_dl.transformers import CheckpointCallback, last_checkpoint
+
+    class Model(nn.Module):
+        def __init__(self):
+            super().__init__()
+            self.net = network()
+
+        def forward(self, x):
+            return {"loss": self.net(x).square().mean()}
+
+    class Fault(transformers.TrainerCallback):
+        def on_step_end(self, args, state, control, model, **_):
+            if state.global_step == 5 and faults and faults.pop() == "resume":
+                raise InterruptedError
+
+        def on_step_begin(self, args, state, control, model, **_):
+            if state.global_step == 4 and faults == ["rollback"]:
+                faults.clear()
+                model.net[1].weight.data.fill_(math.nan)
+
+    def train(folder):
+        model = peft.get_peft_model(Model(), peft.LoraConfig(r=2, target_modules=["net.0"]))
+        model.net[1].requires_grad_(True)
+        options = {"max_steps": 6, "save_steps": 4, "remove_unused_columns": False}
+        arguments = transformers.TrainingArguments(
+            folder, use_cpu=True, learning_rate=0.01, report_to=[], disable_tqdm=True, **options
+        )
+        callbacks = [Fault(), CheckpointCallback("rollback")]
+        rows = [{"x": x} for x in X]
+        trainer = transformers.Trainer(model, arguments, train_dataset=rows, callbacks=callbacks)
+        trainer.train(resume_from_checkpoint=last_checkpoint(folder))
+        return model.state_dict()
+
+    faults = [event]
+    if event == "rollback":
+        assert all(tensor.isfinite().all() for tensor in train(tmp_path / "run").values())
+        assert len(read_rollbacks(tmp_path / "run")) == 1
+        return
+    with pytest.raises(InterruptedError):
+        train(tmp_path / "run")
+    torch.testing.assert_close(train(tmp_path / "run"), train(tmp_path / "clean"), rtol=0, atol=0)
