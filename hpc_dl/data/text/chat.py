@@ -65,6 +65,7 @@ class ChatEncoder:
                 cannot be found.
         """
         self._report_unused_fields(chat)
+        self._report_unused_flags(chat)
         if self.template is None:
             return [self._concatenated(chat)]
         if _MARKERS.search(self.template):
@@ -208,6 +209,21 @@ class ChatEncoder:
                         "the field %r of the answers is ignored, because the chat template does "
                         'not read it; to leave an answer out of the loss, give it "weight": 0',
                         name,
+                    )
+
+    def _report_unused_flags(self, chat: Conversation) -> None:
+        """Warn once of each flag that asks to train on a message other than an answer."""
+        for message in chat.messages:
+            for name in LOSS_FLAGS:
+                key = f"flag {name}"
+                is_ignored = message["role"] != "assistant" and message.get(name)
+                if is_ignored and key not in self._rendered:
+                    self._rendered.add(key)
+                    log.warning(
+                        "the field %r of %s messages is ignored, because only the assistant's "
+                        "messages are trained on",
+                        name,
+                        message["role"],
                     )
 
     def _concatenated(self, chat: Conversation) -> Example:

@@ -37,7 +37,7 @@ from hpc_dl.data.packing.tables import Table, table_schema
 from hpc_dl.data.packing.workers import Workers
 from hpc_dl.data.text.chat import Example, chat_encoder
 from hpc_dl.data.text.files import find_texts, is_json_lines, read_span, read_text, whole_file
-from hpc_dl.data.text.schema import Schema
+from hpc_dl.data.text.schema import LOSS_FLAGS, Schema
 from hpc_dl.data.text.sequences import GROUP, as_batch, best_fit, join, truncated
 from hpc_dl.data.text.tokens import MOST_TESTED, TEST_PART, Corpus, Tokenizer, Tokens, tokenize
 from hpc_dl.errors import DataError, OptionError
@@ -258,6 +258,14 @@ class TextLoader:
                     "all splits in %s are used for training; `hpc-dl data pack` keeps them apart",
                     file,
                 )
+            for name in LOSS_FLAGS:
+                if name in table.found and name not in self._tables[file][1].columns:
+                    log.warning(
+                        "the column %r of %s is ignored, so all rows count alike; remove the rows "
+                        "that should not be trained on",
+                        name,
+                        file,
+                    )
         return self._tables[file]
 
     def _rows(self, file: Path) -> Iterator[Row]:

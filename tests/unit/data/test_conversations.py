@@ -221,6 +221,19 @@ def test_a_field_without_effect_is_named_once(words, tmp_path: Path, caplog) -> 
     assert "'loss_mask'" in warning
 
 
+@pytest.mark.parametrize("weight", [0, 1])
+def test_a_weight_that_asks_to_train_on_a_user_is_named(weight, words, tmp_path, caplog) -> None:
+    rows = [{"messages": [{"role": "user", "content": "a", "weight": weight}, answer("b")]}] * 2
+    through_job(save(tmp_path / "a.jsonl", rows), words)
+    assert sum("'weight'" in text for text in caplog.messages) == weight
+
+
+def test_the_job_names_a_column_of_weights(words, tmp_path: Path, caplog) -> None:
+    rows = [{"messages": turns("a", "b"), "weight": weight} for weight in (0, 1)]
+    through_job(save(tmp_path / "a.jsonl", rows), words)
+    assert sum("'weight'" in text for text in caplog.messages) == 1
+
+
 @pytest.mark.parametrize(
     ("messages", "template", "said"),
     [
