@@ -16,6 +16,8 @@ from hpc_dl.sync import Traffic
 
 #: The keys of the global state, as checkpoints store them.
 GLOBAL_WEIGHTS, OUTER_MOMENTUM = "common", "velocity"
+#: The arrays that outlive a runner. Any others of a subclass are saved with each rank's state.
+LASTING_KEYS = (GLOBAL_WEIGHTS, OUTER_MOMENTUM)
 
 
 class GlobalModelRunner(StrategyRunner):
@@ -65,8 +67,11 @@ class GlobalModelRunner(StrategyRunner):
 
     def state_dict(self) -> dict[str, Any]:
         """Return the counters, and the global state unless the optimizer saves it."""
-        shared = self.global_state() if self.saves_global_state else {}
-        copies = {key: flat.copy(values) for key, values in shared.items()}
+        copies = {
+            key: flat.copy(values)
+            for key, values in self.global_state().items()
+            if self.saves_global_state or key not in LASTING_KEYS
+        }
         counters = {"steps": self.steps, "earlier": self.earlier_steps, "meetings": self.rounds}
         return {**copies, **counters}
 

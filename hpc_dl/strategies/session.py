@@ -29,7 +29,12 @@ from hpc_dl.strategies.base import (
 from hpc_dl.strategies.diloco import DiLoCo, SparseLoCo
 from hpc_dl.strategies.flat import AcceleratorModel, Flat, ParameterAccess
 from hpc_dl.strategies.local_sgd import PostLocal, averages_gradients
-from hpc_dl.strategies.periodic import GLOBAL_WEIGHTS, OUTER_MOMENTUM, GlobalModelRunner
+from hpc_dl.strategies.periodic import (
+    GLOBAL_WEIGHTS,
+    LASTING_KEYS,
+    OUTER_MOMENTUM,
+    GlobalModelRunner,
+)
 from hpc_dl.sync import Traffic
 from hpc_dl.sync.chunks import Chunks
 from hpc_dl.sync.options import GradientOptions
@@ -484,11 +489,25 @@ class StrategySession:
             runner.finish()
         if self._keeps_weights:
             self._final_checksum = flat.checksum(model)
+        if isinstance(runner, GlobalModelRunner):
+            self._equalize(self._device_model or model)
         self._unfinished.pop(self._key, None)
         self.finished = True
         if announced is not None and (mismatch := announced.wait()) is not None:
             raise mismatch
         return {} if runner is None else runner.lost
+
+    def _equalize(self, model: Model) -> None:
+        """Give all ranks the weights of rank 0, if the script has set others since the last round.
+
+        A round in which no rank has trained leaves the weights as they are.
+        """
+        comm, own = self._group.comm, np.array([self._final_checksum], np.int64)
+        call = CallSignature("average", f"{self._label}.final_weights")
+        checksums = self._group.run(call, lambda: comm.allgather_into_array(own))
+        if (checksums != checksums[0]).any():
+            model.assign(comm.broadcast(model.weights(), 0))
+            self._final_checksum = flat.checksum(model)
 
     def _announce_finish(self) -> Work | None:
         """Agree on ``finish`` in the background, if the runner waits only for messages in it.
@@ -527,7 +546,8 @@ class StrategySession:
         Between two training periods, the global model is left out: it is the model itself.
         """
         runner = self._runner
-        running = runner.global_state() if isinstance(runner, GlobalModelRunner) else {}
+        arrays = runner.global_state() if isinstance(runner, GlobalModelRunner) else {}
+        running = {key: values for key, values in arrays.items() if key in LASTING_KEYS}
         if self.finished:
             running.pop(GLOBAL_WEIGHTS, None)
         return {**running, **self._loaded_global}

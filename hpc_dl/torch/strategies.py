@@ -249,7 +249,7 @@ class _StrategyOptimizer(SharedParamGroups):
         with self._unscaled(self._strategy_session.sends_gradients):
             is_final = self._end_backward() and not self._overflowed
             self._follow_script()
-            self._model.drop_frozen_gradients()
+            self._model.drop_frozen_gradients(self._strategy_session.rank)
             own_step: Callable[[], Any] = keep_compiling(super().step)
             if closure is not None:
                 own_step = partial(_step_after_closure, own_step)
@@ -664,6 +664,7 @@ class TorchModel(AcceleratorModel, ParameterAccess):
         self._optimizer, self._kind, self._all, self._on_server = optimizer, kind, named, on_server
         self.learns = [p.requires_grad for _, p in named] if learns is None else learns
         self._frozen = [p for (_, p), flag in zip(named, self.learns, strict=True) if not flag]
+        self._has_dropped_gradients = False
         self._named = named = list(compress(named, self.learns))
         self.dtype = _flat_dtype(named)
         segments, end = [], 0
@@ -707,13 +708,22 @@ class TorchModel(AcceleratorModel, ParameterAccess):
         loaded = self.loaded
         return loaded is not None and loaded.digest is not None and loaded.digest != self.digest()
 
-    def drop_frozen_gradients(self) -> None:
+    def drop_frozen_gradients(self, rank: int) -> None:
         """Keep the optimizer from updating frozen parameters, which no round would average.
 
-        They still have a gradient after ``zero_grad(set_to_none=False)``, for example.
+        They still have a gradient after ``zero_grad(set_to_none=False)``, for example. If one has
+        a gradient again in a later step, the script has set it, and expects an update.
         """
-        for p in self._frozen:
+        stale = [p for p in self._frozen if p.grad is not None]
+        if stale and self._has_dropped_gradients:
+            warn_once(
+                rank,
+                "a parameter with requires_grad=False was given a gradient, but a strategy never "
+                "updates frozen parameters; call requires_grad_(True) on those that should learn",
+            )
+        for p in stale:
             p.grad = None
+        self._has_dropped_gradients = True
 
     @property
     def uses_accelerator(self) -> bool:

@@ -2,7 +2,9 @@
 
 import copy
 import threading
+from dataclasses import dataclass
 
+import numpy as np
 import pytest
 import torch
 from torch.nn.utils import parameters_to_vector
@@ -18,6 +20,8 @@ from hpc_dl.errors import OptionError
 from hpc_dl.strategies import make
 from hpc_dl.strategies.average import WeightedAverage
 from hpc_dl.strategies.diloco import divide_into_fragments
+from hpc_dl.strategies.local_sgd import LocalSgd
+from hpc_dl.strategies.periodic import Periodic
 from hpc_dl.sync.step_monitor import monitor_of
 from hpc_dl.world import current
 
@@ -489,3 +493,81 @@ def test_what_cannot_converge_is_refused_when_wrapping(kind, strategy, compressi
             hvd.DistributedOptimizer(optimizer, strategy=strategy, compression=compression)
 
     on_ranks(2, main)
+
+
+@pytest.mark.parametrize("strategy", ["local_sgd:every=2", "diloco:every=2"])
+def test_finish_equalizes_weights_that_were_set_after_the_last_round(strategy):
+    """For example, each rank copies its own moving average into the model."""
+    own = [model(torch.float64, seed=seed) for seed in (1, 2)]
+
+    def main(rank):
+        net, optimizer = begin(strategy, "sgd")
+        train(net, optimizer, range(2), rank)
+        net.load_state_dict(own[rank].state_dict())
+        optimizer.finish()
+        return vector(net)
+
+    assert all(torch.equal(weights, vector(own[0])) for weights in on_ranks(2, main))
+
+
+@pytest.mark.parametrize("is_set_by_script", [False, True])
+def test_a_warning_tells_that_new_gradients_of_frozen_parameters_are_dropped(
+    is_set_by_script, caplog
+):
+    def main(rank):
+        master = torch.zeros(3)
+        master.grad = torch.ones(3)  # A gradient from before the freezing is no mistake.
+        optimizer = hvd.DistributedOptimizer(torch.optim.SGD([master], lr=1), strategy="local_sgd")
+        for _ in range(3):
+            optimizer.step()
+            if is_set_by_script:
+                master.grad = torch.ones(3)
+
+    warn_once.cache_clear()
+    on_ranks(2, main)
+    assert caplog.text.count("requires_grad_(True)") == is_set_by_script
+
+
+@dataclass(frozen=True)
+class SlowMomentum(LocalSgd):
+    """A custom strategy that adds an array to the global state."""
+
+    key: str = "velocity"
+
+    def begin(self, setting):
+        return SlowMomentumRunner(setting, self.key)
+
+
+class SlowMomentumRunner(Periodic):
+    def __init__(self, setting, key):
+        super().__init__(setting)
+        self.key, self.momentum = key, np.zeros_like(self.common)
+
+    def due(self, steps):
+        return steps >= 2
+
+    def merge(self, learned, weights):
+        self.momentum[:] = 0.5 * self.momentum + learned
+        return super().merge(self.momentum, weights)
+
+    def global_state(self):
+        return {**super().global_state(), self.key: self.momentum}
+
+
+@pytest.mark.parametrize("key", ["velocity", "another"])
+def test_a_custom_strategy_resumes_with_its_own_global_state(key):
+    def main(rank):
+        net, optimizer = begin(SlowMomentum(key=key), "sgd")
+        train(net, optimizer, range(3), rank)
+        saved = copy.deepcopy([net.state_dict(), optimizer.state_dict(), optimizer.rank_state()])
+        train(net, optimizer, range(3, 6), rank)
+        optimizer.finish()
+        resumed, optimizer = begin(SlowMomentum(key=key), "sgd")
+        resumed.load_state_dict(saved[0])
+        optimizer.load_state_dict(saved[1])
+        optimizer.load_rank_states([saved[2]] * 2, rank, 2)
+        train(resumed, optimizer, range(3, 6), rank)
+        optimizer.finish()
+        return vector(net), vector(resumed)
+
+    assert all(torch.equal(*pair) for pair in on_ranks(2, main))
