@@ -5,10 +5,12 @@ from collections.abc import Iterator
 
 import pytest
 import torch
+from click.testing import CliRunner
 from torch.utils.data import DataLoader
 
 import hpc_dl.torch as hvd
 from hpc_dl.checkpoint import Store, save_scheduler
+from hpc_dl.cli import main
 from hpc_dl.core.launcher_env import SAVE_SIGNAL
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]
@@ -52,6 +54,10 @@ def test_lightning(tmp_path):
     trainer.fit(module, DataLoader(torch.ones(8, 2)))
     assert module.net.steps == 8
     assert {entry.manifest.step for entry in Store(tmp_path).contents().complete} - {8} == {3}
+    # The manual gives this path for exports.
+    export = ["--part", "trainer/lightning/state_dict/net", "--to", f"{tmp_path}/a.safetensors"]
+    result = CliRunner().invoke(main, ["checkpoint", "export", *export, str(tmp_path)])
+    assert "2 tensors" in result.output
 
 
 def test_transformers(tmp_path):
