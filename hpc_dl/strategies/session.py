@@ -552,6 +552,11 @@ class StrategySession:
             running.pop(GLOBAL_WEIGHTS, None)
         return {**running, **self._loaded_global}
 
+    def take_global_state(self) -> dict[str, Flat]:
+        """Return ``global_state()``, and forget the part of it that is waiting for a runner."""
+        state, self._loaded_global = self.global_state(), {}
+        return state
+
     def stop(self) -> None:
         """Drop the runner and its round, so that the next step starts from a loaded state."""
         if isinstance(self._runner, GlobalModelRunner):

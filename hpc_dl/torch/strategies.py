@@ -312,8 +312,10 @@ class _StrategyOptimizer(SharedParamGroups):
         model, session = self._model.updated(), self._strategy_session
         if model is not None:
             self._strategy_session = session.restart(self._model)
-            if model.loaded is None and self._strategy_session is not session:
-                model.loaded = _LoadedState(self._model.unflatten(session.global_state()))
+            # The arrays have the layout of the former parameters, even if no step has used them.
+            state = session.take_global_state()
+            if model.loaded is None and (state or self._strategy_session is not session):
+                model.loaded = _LoadedState(self._model.unflatten(state))
             self._model = model
 
     def count_samples(self, number: float) -> None:

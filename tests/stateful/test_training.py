@@ -33,6 +33,8 @@ pytestmark = [
     pytest.mark.system,
     # Scripts that skip or restore steps call the scheduler in any order.
     pytest.mark.filterwarnings("ignore:.*lr_scheduler.step"),
+    # Like Horovod, one rank warns of a `synchronize` whose gradients the model has since cleared.
+    pytest.mark.filterwarnings("ignore:optimizer.step.. called without"),
     # A rank that has skipped a pass is warned of clipping, before all ranks refuse the step.
     pytest.mark.filterwarnings("ignore:the gradient of .* was changed before it was reduced"),
 ]

@@ -153,3 +153,11 @@ def test_clipping_before_a_late_reduction_is_refused_when_a_rank_skips_its_batch
     with training(Options(), size=3, refusal="optimizer.synchronize()") as machine:
         machine.train(steps=2, clearing=("model", True), branch="separate", clip=False)
         machine.train_with_skipped_batch(clip="at once", passes="last", rank=-1)
+
+
+def test_the_outer_momentum_outlives_two_changes_of_layers_without_a_step():
+    with training(DILOCO) as machine:
+        train(machine, 2)
+        machine.freeze(frozen=frozenset({"second"}))
+        machine.finish()
+        machine.freeze(frozen=FIRST)
