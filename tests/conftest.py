@@ -16,7 +16,7 @@ import pytest
 import simulator
 import simulator.build
 
-from hpc_dl.core import retries
+from hpc_dl.core import retries, stop_requests
 
 IS_RANK = "HPC_DL_TEST_FAILURES" in os.environ  # set by run_parallel.py
 #: ``sim`` or ``gpu`` where the tests were asked to run on an accelerator.
@@ -117,6 +117,11 @@ def pytest_collection_finish() -> None:
     # Not in ranks, which are to end as those of a script do.
     if not IS_RANK:
         gc.freeze()
+
+
+def pytest_runtest_teardown() -> None:
+    """Keep a signal that one test has left unanswered from stopping the next."""
+    stop_requests.unanswered.clear()
 
 
 @pytest.fixture(scope="session")

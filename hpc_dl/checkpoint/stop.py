@@ -84,6 +84,8 @@ class StopWatcher:
                 "handle them; create the Checkpointer on the main thread"
             )
             return self
+        if stop_requests.unanswered:
+            self._reason = Reason(stop_requests.unanswered.pop())
         if self.is_in_slurm:
             from hpc_dl.core.children.patches import protect_children
 
@@ -127,6 +129,9 @@ class StopWatcher:
             retries.time_left = None
         if isinstance(error, Interrupted):
             return  # A duplicate signal would otherwise kill the process while it exits.
+        # After the final save, `ignore_signals` has left no handler to restore.
+        if self._reason is not None and self._previous_handlers:
+            stop_requests.unanswered[:] = [self._reason]
         for number in list(self._previous_handlers):
             self._restore_handler(number)
 

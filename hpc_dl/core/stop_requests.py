@@ -39,6 +39,8 @@ SHELL_MARKS = "HPC_DL_SHELL_MARKS"
 intercepted: set[int] = set()
 #: The supervisor's signals for which this process has signaled itself, and none of its children.
 delivered: set[int] = set()
+#: Stop signals that arrived after the last step of a Checkpointer, which the next one must answer.
+unanswered: list[int] = []
 _has_saved_and_stopped = False
 
 

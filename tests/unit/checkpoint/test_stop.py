@@ -283,3 +283,17 @@ def test_a_request_to_save_is_no_reason_to_stop(before: signal.Handlers) -> None
             signal.raise_signal(SAVE_SIGNAL)
             assert watcher.take_save_request()
         assert watcher.reason_to_stop(0) is None
+
+
+def test_a_signal_that_no_save_has_answered_stops_the_next_stage_only() -> None:
+    with StopWatcher():
+        signal.raise_signal(signal.SIGTERM)  # after the last step of the first stage
+    second = StopWatcher().__enter__()
+    assert second.reason_to_stop(1.0) is Reason.SIGTERM
+    before = dict(second._previous_handlers)
+    second.ignore_signals()  # It has saved, and the script catches `Interrupted`.
+    second.__exit__(None, None, None)
+    for number, handler in before.items():
+        signal.signal(number, handler)
+    with StopWatcher() as third:
+        assert third.reason_to_stop(1.0) is None
