@@ -1,5 +1,6 @@
 """A job whose ranks are threads that outlive a call, so that a test can drive them rule by rule."""
 
+import re
 import sys
 import threading
 import traceback
@@ -17,9 +18,9 @@ T = TypeVar("T")
 
 #: A call takes milliseconds, so ranks that need this long are waiting for each other.
 HANG_SECONDS = 60
-#: The one error that a rank with a skipped batch does not share. Telling it would cost a collective
-#: in every step, so it waits for the others until the launcher ends the job.
-UNSHARED_ERROR = "but before it was reduced"
+#: Errors that a rank raises while the others may already be in a collective. Telling them would
+#: cost another collective in every step, so they wait until the launcher ends the job.
+UNSHARED_ERRORS = re.compile("but before it was reduced|gradients that are already sharded")
 
 
 class RefusedError(Exception):
@@ -61,7 +62,7 @@ class ThreadJob:
             queue.put((function, future))
         done, _ = futures.wait(calls, HANG_SECONDS, futures.FIRST_EXCEPTION)
         errors = [call.exception() for call in done if call.exception() is not None]
-        if errors and _is_refusal(errors[0]) and UNSHARED_ERROR in str(errors[0]):
+        if errors and _is_refusal(errors[0]) and UNSHARED_ERRORS.search(str(errors[0])):
             self._group.abort()
             futures.wait(calls, HANG_SECONDS)
             raise RefusedError(str(errors[0])) from errors[0]
