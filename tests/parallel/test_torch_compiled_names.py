@@ -15,6 +15,8 @@ from hpc_dl.checkpoint.store import Store
 from hpc_dl.compress import only
 from hpc_dl.core import compiled_names
 
+pytestmark = pytest.mark.system
+
 
 @pytest.fixture(autouse=True)
 def _world():

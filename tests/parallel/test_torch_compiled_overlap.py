@@ -15,9 +15,13 @@ from hpc_dl.torch.sync import buckets
 from hpc_dl.torch.zero import reduction
 
 # torch.compile causes these itself.
-pytestmark = pytest.mark.filterwarnings(
-    "ignore:.*torch.jit.script_method:DeprecationWarning", "ignore:The .grad attribute of a Tensor"
-)
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.filterwarnings(
+        "ignore:.*torch.jit.script_method:DeprecationWarning",
+        "ignore:The .grad attribute of a Tensor",
+    ),
+]
 
 LAYERS, WIDTH, STEPS = 4, 16, 3
 #: The number of gradients that backward has accumulated, and its value at the first layer.

@@ -11,7 +11,10 @@ from hpc_dl.comm import run_threads
 from hpc_dl.core.step_clock import clock
 from hpc_dl.data.sampling import speed
 
-pytestmark = pytest.mark.filterwarnings("ignore:__array__ implementation:DeprecationWarning")
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.filterwarnings("ignore:__array__ implementation:DeprecationWarning"),
+]
 
 
 @pytest.fixture(autouse=True)

@@ -21,6 +21,8 @@ from hpc_dl.checkpoint.save_scheduler import (
 )
 from hpc_dl.errors import OptionError
 
+pytestmark = pytest.mark.system
+
 seconds = st.floats(1e-3, 1e3)
 steps = st.integers(0, 10**9)
 measurements = st.builds(

@@ -25,6 +25,8 @@ from hpc_dl.core import retries
 from hpc_dl.observe import read_metrics
 from hpc_dl.observe.reporter import Reporter
 
+pytestmark = pytest.mark.system
+
 ERRORS = (errno.EIO, errno.ESTALE, errno.EDQUOT)
 DURATIONS = {"once": 0.0, "a minute": 60.0, "for good": math.inf}
 ENDED, LOST, UNEXPLAINED = "ended the job", "lost a checkpoint", "did not name the cause"

@@ -20,6 +20,8 @@ from hpc_dl.comm.protocol import Array
 from hpc_dl.core import compiled
 from hpc_dl.testing.same import assert_same_bytes
 
+pytestmark = pytest.mark.system
+
 FLOATS = [np.dtype(np.float32), np.dtype(np.float64)]
 UFUNCS = {Op.SUM: np.add, Op.MIN: np.minimum, Op.MAX: np.maximum, Op.PRODUCT: np.multiply}
 

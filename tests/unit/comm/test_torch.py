@@ -19,6 +19,8 @@ from hpc_dl.core.launcher_env import find_place
 from hpc_dl.errors import MissingComponentError, OptionError
 from hpc_dl.testing.conformance import CommunicatorConformance, PointToPointConformance
 
+pytestmark = pytest.mark.system
+
 OnRanks = Callable[[Callable[[Any], object]], list[Any]]
 
 

@@ -30,6 +30,8 @@ from hpc_dl.compress.scheme import scheme_of
 from hpc_dl.testing.compression import Claims, CompressorConformance
 from hpc_dl.testing.compression.suite import noise, run_steps
 
+pytestmark = pytest.mark.system
+
 #: Options to test, beside the defaults.
 VARIANTS: dict[str, tuple[str, ...]] = {
     "fp16": ("error_feedback=fp32",),

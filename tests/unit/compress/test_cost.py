@@ -43,6 +43,8 @@ from hpc_dl.sync.exchange.base import Memory
 from hpc_dl.sync.reducer import make_reducer, plan_buckets
 from hpc_dl.testing import run_threads
 
+pytestmark = pytest.mark.system
+
 F32 = np.dtype(np.float32)
 #: 48 blocks of 1024 values: shards of 2, 3 or 4 ranks are whole blocks.
 UNIT = Unit.single("w", (256, 192))

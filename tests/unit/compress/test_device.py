@@ -39,6 +39,8 @@ from hpc_dl.testing import run_threads
 from hpc_dl.testing.compression.suite import UNIT, noise, unit_for
 from hpc_dl.testing.same import assert_same_bytes
 
+pytestmark = pytest.mark.system
+
 CODECS = [
     "onebit",
     "signsgd:scale=0.1",

@@ -20,6 +20,8 @@ from hpc_dl.sync.rank_state import reshard
 from hpc_dl.testing import run_threads
 from hpc_dl.testing.compression.suite import UNIT, noise, unit_for
 
+pytestmark = pytest.mark.system
+
 CPU = torch.device("cpu")
 STEPS = 5
 

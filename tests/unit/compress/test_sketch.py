@@ -13,6 +13,8 @@ from hpc_dl.sync.exchange import make_exchange
 from hpc_dl.testing import run_threads
 from hpc_dl.testing.same import assert_same_bytes
 
+pytestmark = pytest.mark.system
+
 KINDS = ["count", "projection"]
 #: Sizes around those of a run and of a block.
 SIZES = st.one_of(st.integers(1, 200), st.integers(1000, 1050), st.integers(2000, 4100))

@@ -22,6 +22,8 @@ from hpc_dl.testing.compression import Claims, CompressorConformance
 from hpc_dl.testing.compression.suite import UNIT, noise, run_steps
 from tests.unit.compress.test_resident import CPU, assert_like_the_host
 
+pytestmark = pytest.mark.system
+
 
 @dataclass(frozen=True)
 class RowSigns(TensorCodec):

@@ -24,6 +24,8 @@ from hpc_dl.compress.terngrad import lane_bits
 from hpc_dl.errors import OptionError
 from hpc_dl.testing.same import assert_same_bytes
 
+pytestmark = pytest.mark.system
+
 KERNELS = [terngrad.measure, terngrad.encode, terngrad.decode]
 SIZES = [1, 2, 4, 7, 8, 127, 128]
 #: Parameters of odd lengths, one with a single value, and gaps between them.

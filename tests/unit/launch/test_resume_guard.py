@@ -13,6 +13,8 @@ from fake_slurm import Job
 from hpc_dl.launch import resume_guard
 from hpc_dl.launch.slurm import supervisor
 
+pytestmark = pytest.mark.system
+
 #: Runs each start in a fork of one process that has imported torch, and prints its exit code.
 STARTS = """
 import json, os, pickle, shutil, sys

@@ -12,6 +12,8 @@ from waiting import wait_until
 
 from hpc_dl.core.processes import start_time
 
+pytestmark = pytest.mark.system
+
 TIMEOUT = 120
 #: Prints what it hears and how often it has read the stop file, and forks a child that sleeps on.
 RANK = """

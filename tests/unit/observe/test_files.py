@@ -27,6 +27,8 @@ from hpc_dl.observe import (
 )
 from hpc_dl.observe.metrics import to_json
 
+pytestmark = pytest.mark.system
+
 JSON = st.recursive(
     st.none() | st.booleans() | st.integers() | st.floats() | st.text(max_size=9),
     lambda inner: st.lists(inner, max_size=3) | st.dictionaries(st.text(max_size=5), inner),

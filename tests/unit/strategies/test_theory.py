@@ -11,6 +11,8 @@ from hpc_dl.comm.protocol import Array
 from hpc_dl.compress import only
 from hpc_dl.testing.strategies import LeastSquares, begin, train
 
+pytestmark = pytest.mark.system
+
 SIZE, STEPS = 3, 12
 
 

@@ -14,6 +14,8 @@ from hpc_dl.sync.exchange import make_exchange
 from hpc_dl.testing import run_threads
 from hpc_dl.testing.same import assert_same_bytes
 
+pytestmark = pytest.mark.system
+
 #: A shard for each of three ranks, of blocks of 1024.
 UNIT = Unit.single("w", (3, 1024))
 LAST = slice(2048, 3072)

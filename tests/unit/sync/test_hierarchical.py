@@ -21,6 +21,8 @@ from hpc_dl.sync.exchange.hierarchical import VARIABLE, HierarchicalExchange
 from hpc_dl.sync.reducer import BucketPlan
 from hpc_dl.testing import run_threads
 
+pytestmark = pytest.mark.system
+
 SHAPES = {"a": (33, 127), "b": (7,), "c": (2500,)}
 LAYOUT = plan([Parameter(n, s, np.dtype(np.float32)) for n, s in SHAPES.items()], 1 << 30)
 (BUCKET,) = LAYOUT.buckets

@@ -16,6 +16,8 @@ from hpc_dl.errors import LaunchError, OptionError
 from hpc_dl.torch.backend.collectives import connect, join, retain_store_for_next_group
 from hpc_dl.torch_backend import NAME, check_autoload
 
+pytestmark = pytest.mark.system
+
 SCRIPT = """
 import torch
 from torch.distributed import HashStore, get_backend, init_process_group, group

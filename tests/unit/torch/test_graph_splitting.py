@@ -19,9 +19,12 @@ from torch.utils.checkpoint import checkpoint
 from hpc_dl.torch.sync import patches
 
 # torch.compile causes these itself.
-pytestmark = pytest.mark.filterwarnings(
-    "ignore:.*(should not be instantiated|torch.jit.script_method):DeprecationWarning"
-)
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.filterwarnings(
+        "ignore:.*(should not be instantiated|torch.jit.script_method):DeprecationWarning"
+    ),
+]
 
 WIDTH = 8
 Forward = Callable[[Any, torch.Tensor], torch.Tensor]
