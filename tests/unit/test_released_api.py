@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 import released_api
 
-RELEASES = ["92707bf", "91a63e8", "9791634", "0.2.0"]
+RELEASES = ["92707bf", "91a63e8", "9791634", "0.2.0", "0.3.0"]
 
 
 @pytest.fixture(params=RELEASES)
