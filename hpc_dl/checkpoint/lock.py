@@ -43,6 +43,8 @@ SKEW = 120.0
 #: Content of the file when its owner has released the directory.
 RELEASED = b"{}"
 _FILE = "owner.json"
+#: Names the directory that was locked. Earlier releases would misread `_FILE` with another field.
+_DIRECTORY = "directory"
 #: A placeholder that each save creates and each new owner removes first. If an aborted save has
 #: filled the disk, this frees enough space for the lock, so that the new owner can clean up.
 RESERVE, RESERVE_BYTES = "room", 1 << 16
@@ -75,7 +77,7 @@ class Lock:
         lease: float = LEASE,
         lost: str = "",
     ):
-        self.owner = Owner.this(job, restart)._replace(directory=real_path(root))
+        self.owner = Owner.this(job, restart)
         self._root, self._heartbeat = root, heartbeat
         self._path = _acquire(root, self.owner, lease, lost) / _FILE
         self._released = threading.Event()
@@ -141,7 +143,6 @@ class Owner(NamedTuple):
         restart: The job's restart count.
         since: When it took the lock, in UTC.
         token: A random string that identifies this owner.
-        directory: The directory that it has locked. Earlier releases did not record it.
     """
 
     host: str
@@ -153,7 +154,6 @@ class Owner(NamedTuple):
     restart: int
     since: str
     token: str
-    directory: str = ""
 
     @classmethod
     def this(cls, job: str = "", restart: int = 0) -> "Owner":
@@ -224,6 +224,7 @@ def _acquire(root: Path, owner: Owner, lease: float, lost: str) -> Path:
         try:
             make_folder(candidate)
             write_durably(candidate / _FILE, [owner.encode()])
+            write_durably(candidate / _DIRECTORY, [os.fsencode(real_path(root))])
             rename_folder(candidate, path)
         finally:
             remove_folder(candidate)
@@ -240,7 +241,7 @@ def _latest_abandoned(root: Path, new: Owner, lease: float, lost: str) -> int:
     """Return the number of the latest lock if its owner is gone, else raise."""
     latest = _latest(root)
     while (owner := latest.owner) is not None and owner.token not in {lost, *_unrecorded}:
-        if _is_copied(root, owner):
+        if _is_copied(root, latest.number, owner):
             break
         alive = owner.is_alive(new)
         if alive is None:
@@ -256,12 +257,13 @@ def _latest_abandoned(root: Path, new: Owner, lease: float, lost: str) -> int:
     return latest.number
 
 
-def _is_copied(root: Path, owner: Owner) -> bool:
+def _is_copied(root: Path, number: int, owner: Owner) -> bool:
     """Return whether a lock was copied here from another directory, which its owner still holds."""
     with suppress(OSError, CheckpointError):
+        locked = Path(os.fsdecode((root / f"lock.{number}" / _DIRECTORY).read_bytes()))
         # Two mounts of one file system differ in their device numbers, but not in their inodes.
-        if owner.directory and os.stat(owner.directory).st_ino != root.stat().st_ino:
-            return _latest(Path(owner.directory)).is_of(owner)
+        if locked.stat().st_ino != root.stat().st_ino:
+            return _latest(locked).is_of(owner)
     return False
 
 

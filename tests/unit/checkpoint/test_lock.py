@@ -1,6 +1,7 @@
 """Only one job uses a folder of checkpoints, and one that is dead does not block it."""
 
 import errno
+import json
 import os
 import shutil
 import threading
@@ -167,3 +168,10 @@ def test_a_copy_of_a_directory_in_use_is_free(tmp_path: Path) -> None:
         original.mkdir()
         with pytest.raises(CheckpointError, match=str(os.getpid())):
             Lock(tmp_path / "moved")
+
+
+def test_earlier_releases_can_read_the_owner(tmp_path: Path) -> None:
+    """They take an owner with any other field for a released lock."""
+    with Lock(tmp_path):
+        fields = json.loads((tmp_path / "lock.1" / "owner.json").read_text())
+    assert " ".join(fields) == "host machine pid started user job restart since token"
