@@ -130,7 +130,8 @@ class StopWatcher:
         if isinstance(error, Interrupted):
             return  # A duplicate signal would otherwise kill the process while it exits.
         # After the final save, `ignore_signals` has left no handler to restore.
-        if self._reason is not None and self._previous_handlers:
+        is_answered = not self._previous_handlers or isinstance(error, KeyboardInterrupt)
+        if self._reason is not None and not is_answered:
             stop_requests.unanswered[:] = [self._reason]
         for number in list(self._previous_handlers):
             self._restore_handler(number)

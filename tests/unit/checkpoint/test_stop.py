@@ -1,5 +1,6 @@
 """Signals and the end of a job's time are noticed, without other effects."""
 
+import contextlib
 import os
 import signal
 import subprocess
@@ -297,3 +298,13 @@ def test_a_signal_that_no_save_has_answered_stops_the_next_stage_only() -> None:
         signal.signal(number, handler)
     with StopWatcher() as third:
         assert third.reason_to_stop(1.0) is None
+
+
+def test_a_second_ctrl_c_does_not_stop_the_next_run() -> None:
+    clock = Clock()
+    with contextlib.suppress(KeyboardInterrupt), StopWatcher(now=clock):
+        signal.raise_signal(signal.SIGINT)
+        clock.time += SAME_SIGNAL_SECONDS
+        signal.raise_signal(signal.SIGINT)
+    with StopWatcher() as watcher:
+        assert watcher.reason_to_stop(1.0) is None
