@@ -507,18 +507,20 @@ def _submodel_optimizers(model: Any) -> dict[str, Any]:
 
     A plain optimizer is left out: it usually comes with a pretrained model, perhaps on one rank.
     """
-    default_step = keras_api.keras_of(model).Model.train_step
-    if getattr(type(model), "train_step", default_step) is default_step:
+    model_class = keras_api.keras_of(model).Model
+    if getattr(type(model), "train_step", model_class.train_step) is model_class.train_step:
         return {}
     seen = {id(keras_api.inner_optimizer(x)) for x in _all_optimizers(model)}
     found: dict[str, Any] = {}
-    for layer in model._flatten_layers(include_self=False):
-        for optimizer in _all_optimizers(layer):
+    # The keys follow the model's structure: a restart may skip the stage that compiles a submodel.
+    layers = model._flatten_layers(include_self=False)
+    for number, submodel in enumerate(x for x in layers if isinstance(x, model_class)):
+        for index, optimizer in enumerate(_all_optimizers(submodel)):
             inner = keras_api.inner_optimizer(optimizer)
             is_distributed = isinstance(optimizer, PerRank) or isinstance(inner, PerRank)
             if is_distributed and id(inner) not in seen:
                 seen.add(id(inner))
-                found[f"submodels.{len(found)}"] = optimizer
+                found[f"submodels.{number}.{index}"] = optimizer
     return found
 
 
