@@ -8,6 +8,7 @@ from typing import Any, SupportsInt
 
 import torch
 
+from hpc_dl.checkpoint.parts.base import load_train_mode, with_train_mode
 from hpc_dl.torch.functions import broadcast_parameters, broadcast_state_dict, is_sharded
 from hpc_dl.world import allgather_object, broadcast_object, global_process_set, rank, size
 from hpc_dl.world.elastic import HostsUpdatedInterrupt, ObjectState, State, run
@@ -64,7 +65,7 @@ class TorchState(ObjectState):
         part = getattr(self, name)
         state = part.state_here() if _is_divided(part) else part.state_dict()
         self._saved_rank_states[name] = _rank_snapshot(part)
-        self._saved_parts[name] = _copied(state, self._saved_parts[name])
+        self._saved_parts[name] = _copied(with_train_mode(part, state), self._saved_parts[name])
 
     def save(self) -> None:
         """Copy the state in memory."""
@@ -101,7 +102,7 @@ class TorchState(ObjectState):
         elif isinstance(part, torch.optim.Optimizer):
             state = broadcast_state_dict(part, 0, global_process_set)
         else:
-            state = broadcast_object(part.state_dict())
+            state = broadcast_object(with_train_mode(part, part.state_dict()))
         # New ranks, and ranks that have rolled back further, have no per-rank state for this
         # commit.
         states = allgather_object(_rank_state(part))
@@ -146,6 +147,7 @@ def _load(part: Any, state: Any, of_ranks: Sequence[Any], own: int, ranks: int) 
         part.load_state_here(state)
     else:
         part.load_state_dict(state)
+    load_train_mode(part, state)
 
 
 @torch.no_grad()

@@ -256,3 +256,12 @@ def test_a_rank_of_a_process_set_is_lost_within_a_step() -> None:
         return hvd.size()
 
     assert Job(4, main, "torch").run() == {0: 3, 2: 3, 3: 3}
+
+
+def test_a_rollback_restores_the_mode_of_a_schedule_free_optimizer() -> None:
+    optimizer = torch.optim.SGD(MODEL.parameters())
+    optimizer.train_mode = True
+    state = elastic.TorchState(optimizer=optimizer)
+    optimizer.train_mode = False
+    state.restore()
+    assert optimizer.train_mode
