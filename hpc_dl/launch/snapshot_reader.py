@@ -31,6 +31,12 @@ _WRITES = os.O_WRONLY | os.O_RDWR | os.O_CREAT
 _MAX_SEARCHED = 5000
 
 
+def _precedes_destination(word: str) -> bool:
+    """Return whether an argument of ``cp`` or ``mv`` is ``-t``, alone or after other flags."""
+    is_short = word.startswith("-") and word[1:].isalpha()
+    return word == "--target-directory" or (is_short and word.endswith("t"))
+
+
 class _Wrapper:
     """Replaces a built-in function. Like that, it is pickled by name and never becomes a method."""
 
@@ -413,8 +419,9 @@ class Reader:
         """Prepare the arguments of a wrapped program; return whether it must follow all links."""
         names = list(words)
         has_target = any(word.startswith("--target-directory=") for word in words)
-        if program in ("cp", "mv") and "-t" in names[:-1]:  # A destination stays as it is.
-            del names[names.index("-t") + 1]
+        flags = [n for n, word in enumerate(names[:-1]) if _precedes_destination(word)]
+        if program in ("cp", "mv") and flags:  # A destination stays as it is.
+            del names[flags[0] + 1]
         elif program in ("cp", "mv", "rsync") and not has_target:
             del names[max((n for n, x in enumerate(names) if not x.startswith("-")), default=-1)]
         if program in ("mv", "rm"):

@@ -727,6 +727,7 @@ os.remove("latest"); os.symlink("b", "latest"); print(os.readlink("latest"))
 os.remove("same"); os.symlink("g", "same")
 shell("ln -sfn b newest; ln -sfn b current; cp -r --parents ckpt data")
 shell("rm -rf d/; mkdir d; printf 1 > d/config.yaml; mv e e.old; mv -t data f; rm own.yaml")
+shell("mv -ft . a/log; mv --target-directory . d/config.yaml")
 shell("cp -a -- g tuned; printf 2 > tuned/weights; find g -type f; tar c g | tar xO g/weights")
 """
 
