@@ -302,8 +302,10 @@ class _Distributed(SharedParamGroups):
         """Finish reducing the gradients, so that they can be clipped or inspected."""
         synchronizer = self._synchronizer
         is_reduced = synchronizer.synchronized and not synchronizer.has_gradients()
-        if is_reduced and synchronizer.sharded is not None:
-            return  # Sharded gradients cannot be reduced again.
+        # Sharded gradients cannot be reduced again, unless the model has cleared them.
+        is_final = is_reduced and synchronizer.sharded is not None
+        if is_final and any(p.grad is not None for _, p in synchronizer.named):
+            return
         self._synchronize(in_step=False)
 
     def _synchronize(self, in_step: bool) -> None:

@@ -20,7 +20,7 @@ from torch.utils.hooks import RemovableHandle
 from hpc_dl.checkpoint.snapshot import device_digests
 from hpc_dl.comm import Communicator
 from hpc_dl.comm.base import BaseCommunicator, warn_once
-from hpc_dl.comm.protocol import Array
+from hpc_dl.comm.protocol import Array, stays_alone
 from hpc_dl.comm.small_collectives import max_over_ranks
 from hpc_dl.compress import Policy, Segment, Unit
 from hpc_dl.compress.device import has_kernels
@@ -58,7 +58,7 @@ from hpc_dl.torch.server_optimizer import ELEMENTWISE_OPTIMIZERS, Recipe, ShardO
 from hpc_dl.torch.sync.chunk_hooks import ChunkHooks, Gradients, can_hook
 from hpc_dl.torch.sync.patches import split_compiled_graphs
 from hpc_dl.torch.sync.synchronizer import synchronizers_of
-from hpc_dl.world import ProcessSet
+from hpc_dl.world import ProcessSet, current
 
 log = logging.getLogger("hpc_dl.strategies")
 
@@ -249,7 +249,8 @@ class _StrategyOptimizer(SharedParamGroups):
         with self._unscaled(self._strategy_session.sends_gradients):
             is_final = self._end_backward() and not self._overflowed
             self._follow_script()
-            self._model.drop_frozen_gradients(self._strategy_session.rank)
+            if not stays_alone(current().comm):
+                self._model.drop_frozen_gradients(self._strategy_session.rank)
             own_step: Callable[[], Any] = keep_compiling(super().step)
             if closure is not None:
                 own_step = partial(_step_after_closure, own_step)

@@ -161,3 +161,12 @@ def test_the_outer_momentum_outlives_two_changes_of_layers_without_a_step():
         machine.freeze(frozen=frozenset({"second"}))
         machine.finish()
         machine.freeze(frozen=FIRST)
+
+
+def test_a_rank_without_a_batch_synchronizes_after_the_model_has_dropped_a_sharded_step():
+    with training(Options(shard="optimizer")) as machine:
+        machine.backward(branch="all")
+        machine.clip(synchronize=True)
+        machine.zero_grad(clearing=("model", True))
+        machine.both(("backward", machine.batch(skipped_by=1)), ("clip", True), ("step",))
+        machine.end_step()

@@ -127,7 +127,7 @@ class Replicas:
         self._begin_period()
         for model in self.models:
             for p in model.parameters():
-                if not p.requires_grad:
+                if not p.requires_grad and len(self.models) > 1:
                     p.grad = None
         if not self._is_local():
             self._average_gradients()

@@ -14,6 +14,7 @@ import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from hpc_dl.core.dynamo import inlined
+from hpc_dl.torch.parameters import inner_optimizers
 from hpc_dl.world import current, is_initialized
 
 #: Returns, for each wrapped optimizer that has some parameters, whether it is within its ``step``.
@@ -39,13 +40,18 @@ def watch_all_optimizers(find_steps: FindSteps) -> None:
     register_optimizer_step_post_hook(after_step)
 
 
+def _is_wrapped(optimizer: torch.optim.Optimizer) -> bool:
+    return hasattr(optimizer, "_synchronizer") or hasattr(optimizer, "_strategy_session")
+
+
 def _check(optimizer: torch.optim.Optimizer, has_closure: bool, find_steps: FindSteps) -> None:
-    is_wrapped = hasattr(optimizer, "_synchronizer") or hasattr(optimizer, "_strategy_session")
-    if is_wrapped or optimizer in _warned:
+    if _is_wrapped(optimizer) or optimizer in _warned:
         return
     stepping = find_steps([p for group in optimizer.param_groups for p in group["params"]])
     # A wrapped optimizer that still exists reduces the gradients, but not another's loss.
     if stepping is None or any(stepping) or (stepping and not has_closure):
+        return
+    if any(map(_is_wrapped, inner_optimizers(optimizer))):  # such as the base optimizer of SAM
         return
     _warned.add(optimizer)
     log.warning(

@@ -528,6 +528,17 @@ def test_a_warning_tells_that_new_gradients_of_frozen_parameters_are_dropped(
     assert caplog.text.count("requires_grad_(True)") == is_set_by_script
 
 
+def test_a_single_rank_updates_tensors_whose_gradients_the_script_sets():
+    def main(rank):
+        master = torch.zeros(3)
+        optimizer = hvd.DistributedOptimizer(torch.optim.SGD([master], lr=1), strategy="local_sgd")
+        master.grad = torch.ones(3)
+        optimizer.step()
+        return master.tolist()
+
+    assert on_ranks(1, main) == [[-1, -1, -1]]
+
+
 @dataclass(frozen=True)
 class SlowMomentum(LocalSgd):
     """A custom strategy that adds an array to the global state."""
