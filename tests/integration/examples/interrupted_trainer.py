@@ -20,6 +20,7 @@ from transformers.trainer_callback import ExportableState
 
 import hpc_dl.torch as hvd
 from hpc_dl.checkpoint import save_scheduler
+from hpc_dl.core import stop_requests
 from hpc_dl.errors import Interrupted, OptionError, TrainingDivergedError
 from hpc_dl.observe.divergence import read_divergence
 from hpc_dl.transformers import CheckpointCallback, last_checkpoint
@@ -183,6 +184,7 @@ def start(
 ):
     """Do what one start of a script does; return the weights, or None if it was stopped."""
     signal.signal(signal.SIGUSR1, signal.SIG_DFL)  # It is ignored after a stop.
+    stop_requests.unanswered.clear()  # A new process knows of no signal in an earlier last step.
     transformers.set_seed(1)
     model = Model(4, 1)
     defaults = {"per_device_train_batch_size": 2, "max_steps": STEPS, "learning_rate": 0.1}
