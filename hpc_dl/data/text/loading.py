@@ -261,8 +261,8 @@ class TextLoader:
             for name in LOSS_FLAGS:
                 if name in table.found and name not in self._tables[file][1].columns:
                     log.warning(
-                        "the column %r of %s is ignored, so all rows count alike; remove the rows "
-                        "that should not be trained on",
+                        "the column %r of %s is ignored, so all rows count equally; remove the "
+                        "rows that should not be trained on",
                         name,
                         file,
                     )
