@@ -235,7 +235,8 @@ def test_the_global_model_is_written_once_and_exported(kind, ranks, folder):
     size = sum(p.numel() for p in run.model.parameters())
     assert stored_elements(folder, "global_weights") == size
     assert stored_elements(folder, "outer_momentum") == size
-    assert stored_elements(folder, "of rank/optimizers") == 0
+    # Two flags for each parameter: whether it is trained, and whether it has an optimizer state.
+    assert stored_elements(folder, "of rank/optimizers") == 2 * len(list(run.model.parameters()))
     weights, output = export(folder)
     assert_same(run.entries("global_weights"), weights)
     assert torch.equal(weights["head.weight"], weights["embed.weight"])
