@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import NamedTuple, Self
 
 from hpc_dl.checkpoint.format.files import (
+    exists,
     make_folder,
     on_disk,
     remove_file,
@@ -184,7 +185,8 @@ class Owner(NamedTuple):
         """Return whether this owner is running, or None if the process ``new`` cannot find out."""
         if self.job and self.job == new.job and self.restart < new.restart:
             return False  # A job is restarted only after all its processes have ended.
-        if self.machine and self.machine == new.machine:
+        # Where /proc is mounted with `hidepid`, the processes of other users seem to have ended.
+        if self.machine and self.machine == new.machine and self.user == new.user:
             return str(start_time(self.pid)) == self.started
         return None
 
@@ -261,10 +263,20 @@ def _is_copied(root: Path, number: int, owner: Owner) -> bool:
     """Return whether a lock was copied here from another directory, which its owner still holds."""
     with suppress(OSError, CheckpointError):
         locked = Path(os.fsdecode((root / f"lock.{number}" / _DIRECTORY).read_bytes()))
-        # Two mounts of one file system differ in their device numbers, but not in their inodes.
-        if locked.stat().st_ino != root.stat().st_ino:
-            return _latest(locked).is_of(owner)
+        if locked.stat().st_ino != root.stat().st_ino and _latest(locked).is_of(owner):
+            # Two FUSE mounts may give one directory different inode numbers.
+            return not _is_same_directory(root, locked)
     return False
+
+
+def _is_same_directory(root: Path, other: Path) -> bool:
+    """Return whether a new entry of ``root`` appears in ``other`` too."""
+    name = f"probe-{secrets.token_hex(8)}"
+    try:
+        make_folder(root / name)
+        return exists(other / name)
+    finally:
+        remove_folder(root / name)
 
 
 def _wait_for_heartbeat(root: Path, latest: LockState, lease: float) -> LockState:

@@ -175,3 +175,28 @@ def test_earlier_releases_can_read_the_owner(tmp_path: Path) -> None:
     with Lock(tmp_path):
         fields = json.loads((tmp_path / "lock.1" / "owner.json").read_text())
     assert " ".join(fields) == "host machine pid started user job restart since token"
+
+
+def test_another_mount_with_other_inode_numbers_is_no_copy(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    first, second, stat = tmp_path / "first", tmp_path / "second", Path.stat
+
+    def renumbered(path: Path, **options: bool) -> os.stat_result:
+        mode, inode, *rest = stat(path, **options)
+        return os.stat_result((mode, inode + (path == second), *rest))
+
+    with Lock(first) as held:
+        second.symlink_to(first)
+        monkeypatch.setattr(Path, "stat", renumbered)
+        with pytest.raises(CheckpointError, match=str(os.getpid())):
+            Lock(second)
+        held.check()
+        assert os.listdir(first) == ["lock.1"]
+
+
+def test_only_heartbeats_tell_whether_another_user_is_alive() -> None:
+    """With ``hidepid``, the processes of other users are missing from /proc."""
+    hidden = Owner.this()._replace(pid=2**22 + 1)
+    assert hidden.is_alive(Owner.this()) is False
+    assert hidden._replace(user="a colleague").is_alive(Owner.this()) is None
