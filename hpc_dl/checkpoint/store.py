@@ -22,6 +22,7 @@ from hpc_dl.checkpoint.format.files import (
     digest_of,
     disk_error,
     exists,
+    is_link,
     make_folder,
     on_disk,
     read_file,
@@ -345,6 +346,9 @@ class Store:
         """Remove a checkpoint; return False and log a warning if that fails."""
         self._finite.pop(folder, None)
         try:
+            if is_link(folder):  # Its target belongs to another run, or to an archive.
+                remove_file(folder)
+                return True
             remove_file(folder / MANIFEST)
             return remove_folder(folder)
         except CheckpointError as error:

@@ -82,6 +82,18 @@ def exists(path: Path) -> bool:
     return on_disk("read", path, look)
 
 
+def is_link(path: Path) -> bool:
+    """Return whether a path is a symbolic link; raises `StorageError` if that is unknown."""
+
+    def look() -> bool:
+        try:
+            return stat.S_ISLNK(os.lstat(path).st_mode)
+        except _MISSING:
+            return False
+
+    return on_disk("read", path, look)
+
+
 def read_file(path: Path) -> bytes:
     """Return the content of a small file.
 

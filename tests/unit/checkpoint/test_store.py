@@ -57,6 +57,17 @@ def test_keep_every_keeps_checkpoints_forever(tmp_path: Path) -> None:
     assert [entry.step for entry in store.entries()] == [50, 40, 20]
 
 
+def test_pruning_a_link_leaves_the_checkpoint_that_it_leads_to(tmp_path: Path) -> None:
+    original, branch = Store(tmp_path / "original"), Store(tmp_path / "branch")
+    save(original.root, 1)
+    (entry,) = original.entries()
+    branch.root.mkdir()
+    (branch.root / entry.folder.name).symlink_to(entry.folder)
+    save(branch.root, 2)
+    original.verify(original.entry(entry.folder))
+    assert list(branch.root.glob("step-*")) == [branch.folder(2, 2)]
+
+
 def test_a_disk_that_fails_for_a_moment_costs_no_checkpoint(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
