@@ -2,6 +2,7 @@
 
 import logging
 import operator
+import socket
 from collections.abc import Callable, Container, Sequence
 from itertools import starmap
 from pathlib import Path
@@ -10,7 +11,7 @@ from typing import Any, NamedTuple
 from hpc_dl.checkpoint.collective_read import Needs, assign_shards, read_together
 from hpc_dl.checkpoint.coordination import RankOutOfMemoryError, Ranks
 from hpc_dl.checkpoint.differences import differing_paths, warn_of_differences
-from hpc_dl.checkpoint.format.files import StorageError, on_disk
+from hpc_dl.checkpoint.format.files import StorageError, exists, on_disk
 from hpc_dl.checkpoint.format.manifest import Manifest
 from hpc_dl.checkpoint.format.reader import CheckpointFiles
 from hpc_dl.checkpoint.format.shards import read_structure
@@ -24,6 +25,7 @@ from hpc_dl.checkpoint.node_local.restore import (
 from hpc_dl.checkpoint.ownership import log_other_owner
 from hpc_dl.checkpoint.store import MANIFEST, Entry, Store, not_skipped
 from hpc_dl.comm.protocol import FEW_RANKS
+from hpc_dl.core.run_identity import Author, current_author
 from hpc_dl.errors import CheckpointError, MissingComponentError
 
 log = logging.getLogger("hpc_dl.checkpoint")
@@ -142,18 +144,14 @@ def _candidates(
     found = store.contents()
     for error in found.unreadable.values():
         log.warning("%s", error)
-    on_nodes = {
-        checkpoint.manifest: checkpoint
-        for checkpoints in by_rank
-        for checkpoint in starmap(NodeCheckpoint, checkpoints)
-    }
+    on_nodes = _own_copies(by_rank, found.complete)
     if on_nodes and not any(found):
         log.warning(
             "%s is empty, so the run resumes from its node-local checkpoints; to start a new "
             "run, use another directory",
             store.root,
         )
-    every = [_Candidate(c.attempt, c.step, c.diverged, c) for c in on_nodes.values()]
+    every = [_Candidate(c.attempt, c.step, c.diverged, c) for c in on_nodes]
     every += [
         _Candidate(e.attempt, e.step, e.manifest.divergence is not None, str(e.folder))
         for e in found.complete
@@ -201,6 +199,28 @@ def _candidates(
     return [candidate.where for candidate in wanted], obstacle
 
 
+def _own_copies(by_rank: list[list[Any]], shared: Sequence[Entry]) -> list[NodeCheckpoint]:
+    """Return the node-local checkpoints of this run, and of the run that it continues.
+
+    The nodes know only the path of the shared directory, which a former run may have had too.
+    """
+    copies = {
+        checkpoint.manifest: checkpoint
+        for checkpoints in by_rank
+        for checkpoint in starmap(NodeCheckpoint, checkpoints)
+    }
+    if not copies:
+        return []
+    authors = [current_author(), *(Author.from_facts(e.manifest.facts) for e in shared[:1])]
+    runs = {author.run_id for author in authors}
+    if others := {copy.step for copy in copies.values() if copy.run_id not in runs}:
+        log.warning(
+            "ignoring the node-local checkpoint of step %d, which another run has saved",
+            max(others),
+        )
+    return [copy for copy in copies.values() if copy.run_id in runs]
+
+
 def _read_from_store(
     folder: Path, store: Store, ranks: Ranks, needs: Callable[[], Needs], may_differ: Sequence[str]
 ) -> Restored:
@@ -241,7 +261,15 @@ def _verify(
         entry = store.entry(folder, text.encode())
         files = CheckpointFiles(folder, entry.manifest)
         mine.extend(assign_shards(files, ranks))
-        store.verify(entry, mine, files if _is_large(entry.manifest, ranks) else None)
+        try:
+            store.verify(entry, mine, files if _is_large(entry.manifest, ranks) else None)
+        except CheckpointError as error:
+            if exists(folder / MANIFEST):
+                raise
+            raise StorageError(
+                f"{socket.gethostname()} does not see {folder}, although rank 0 does; check that "
+                "its file system is mounted on all nodes"
+            ) from error
         found.append((entry, files))
 
     text = ranks.run_and_reduce(what, lambda: None, finish=read_manifest)

@@ -213,6 +213,26 @@ def test_saves_with_the_same_number_are_distinguished(tmp_path: Path) -> None:
     check(cluster.run([0, 3], 3), 2, 3)
 
 
+@pytest.mark.parametrize("steps", [0, 1])
+def test_the_copies_of_a_former_run_with_the_same_path_are_ignored(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, steps: int
+) -> None:
+    cluster = Cluster(tmp_path)
+    monkeypatch.setenv("HPC_DL_RUN_DIR", str(tmp_path))
+    (tmp_path / "submit.json").write_text('{"run_id": "former"}')
+    cluster.run([0], 3)
+    shutil.rmtree(cluster.shared)
+    (tmp_path / "submit.json").write_text('{"run_id": "new"}')
+    cluster.run([1], steps)
+    check(cluster.run([0], 4), steps, 4)
+    # A run keeps its own copies, and so does one that continues it.
+    shutil.rmtree(next(cluster.shared.glob("step-000000004.*")))
+    (tmp_path / "submit.json").write_text('{"run_id": "continued"}')
+    check(cluster.run([0], 5), 4, 5)
+    shutil.rmtree(cluster.shared)
+    check(cluster.run([0], 5), 5, 5)
+
+
 def test_a_node_keeps_one_save_and_its_parity(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path, "xor:set=4")
     cluster.run(range(4), 3)

@@ -9,6 +9,7 @@ import logging
 import math
 import os
 import shutil
+import threading
 from collections import Counter
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -237,6 +238,31 @@ def test_only_a_corrupt_checkpoint_is_skipped(tmp_path: Path, name: str) -> None
             restore(tmp_path)
         next(unreadable.glob("shard*")).write_bytes(b"corrupt")
     assert restore(tmp_path) == 1
+
+
+def test_a_checkpoint_that_one_node_does_not_see_is_not_skipped(tmp_path: Path) -> None:
+    blind = threading.local()
+
+    class Unmounted(Unreadable):
+        def _check(self, call: str, file: Any) -> None:
+            if getattr(blind, "is_set", False) and str(file).startswith(self._root):
+                raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT))
+
+    def main(comm: Communicator) -> None:
+        world.init_framework(comm)
+        try:
+            with Checkpointer(tmp_path, async_save=False) as checkpoint:
+                checkpoint.track(x=np.zeros(3)).save(1)
+                checkpoint.save(2)
+                blind.is_set = comm.rank == 1
+                with pytest.raises(CheckpointError, match=f"{newest.name} may be intact"):
+                    checkpoint.restore()
+        finally:
+            world.shutdown()
+
+    newest = Store(tmp_path).folder(2, 2)
+    with Unmounted(newest).mounted():
+        run_threads(2, main)
 
 
 def test_an_unreadable_checkpoint_is_not_pruned(tmp_path: Path) -> None:
