@@ -25,11 +25,20 @@ RETRY_SECONDS = 120.0
 #: The pause doubles from the first value to the second, so a fault costs about 20 attempts.
 _FIRST_PAUSE, _LONGEST_PAUSE = 0.25, 10.0
 #: Errors that may pass: those of a failover, an evicted Lustre client (ESHUTDOWN), a restarted FUSE
-#: daemon (ENOTCONN) or a soft NFS mount, and a lack of space that others may free.
-_TRANSIENT = frozenset(
-    getattr(errno, name)
-    for name in ("EIO", "ESTALE", "ESHUTDOWN", "ENOTCONN", "ETIMEDOUT", "EDQUOT", "ENOSPC")
-)
+#: daemon (ENOTCONN), a soft NFS mount or an unreachable BeeGFS server (ECOMM and EREMOTEIO, which
+#: only Linux has), and a lack of space that others may free.
+_TRANSIENT_NAMES = {
+    "EIO",
+    "ESTALE",
+    "ESHUTDOWN",
+    "ENOTCONN",
+    "ETIMEDOUT",
+    "ECOMM",
+    "EREMOTEIO",
+    "EDQUOT",
+    "ENOSPC",
+}
+_TRANSIENT = frozenset(code for code, name in errno.errorcode.items() if name in _TRANSIENT_NAMES)
 
 #: Returns the seconds that the job can still spend waiting. A ``Checkpointer`` sets it.
 time_left: Callable[[], float] | None = None

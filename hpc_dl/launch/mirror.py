@@ -42,6 +42,8 @@ TRANSIENT = (
     errno.ESHUTDOWN,
     errno.ENOTCONN,
     errno.ETIMEDOUT,
+    errno.ECOMM,
+    errno.EREMOTEIO,
     errno.EDQUOT,
     errno.ENOSPC,
 )

@@ -49,6 +49,11 @@ def test_an_error_that_cannot_pass_is_raised_at_once(number: int) -> None:
     assert attempts_until_it_gives_up(number) == 1
 
 
+@pytest.mark.parametrize("number", [errno.ECOMM, errno.EREMOTEIO])
+def test_an_unreachable_beegfs_server_is_waited_for(number: int) -> None:
+    assert attempts_until_it_gives_up(number) > 2
+
+
 def test_work_that_can_be_left_does_not_wait(clock: Clock) -> None:
     with retries.without_waiting():
         assert attempts_until_it_gives_up() == 2
