@@ -13,7 +13,7 @@ import click
 
 from hpc_dl.cli.run_status import MIN_INTERVAL, find_run, is_launched, job_statuses, poll_intervals
 from hpc_dl.errors import LaunchError, OptionError
-from hpc_dl.launch.slurm.record import LOG
+from hpc_dl.launch.slurm.record import LOG, SUBMIT
 
 #: Bytes to read at once from the end of a log.
 _CHUNK = 1 << 16
@@ -23,6 +23,8 @@ _MAX_MERGED = 1 << 24
 MAX_REPEATS = 16
 #: Lines that differ only in a rank count as equal. PyTorch writes ``[rank3]:``.
 _RANK = re.compile(rb"\b([Rr]ank ?)\d+")
+#: The job ID of an array's task.
+_TASK = re.compile(r"\d+_(\d+)")
 
 
 @click.command("logs")
@@ -50,6 +52,11 @@ def command(run: str | None, follow: bool, lines: int, task: int | None, raw: bo
       hpc-dl logs 4711 --task 3
     """
     folder = find_run(run)
+    # `hpc-dl status` names a task by its directory and by its job ID.
+    if task is None and folder.name.isdecimal() and (folder.parent / SUBMIT).exists():
+        folder, task = folder.parent, int(folder.name)
+    elif task is None and run and not Path(run).is_dir() and (named := _TASK.fullmatch(run)):
+        task = int(named[1])
     path = folder / (LOG if task is None else f"{task}.log")
     if task is None and not path.exists() and (several := sorted(folder.glob("[0-9]*.log"))):
         raise OptionError(
@@ -82,7 +89,10 @@ def _wait_until_printed(folder: Path, path: Path, follow: bool) -> None:
     for pause in poll_intervals():
         if path.exists():
             return
-        status = job_statuses(folder)[0]
+        # A task of an array may still be queued when others have ended.
+        status = max(job_statuses(folder), key=lambda x: (x.code is None, x.state == "pending"))
+        if status.code is not None and path.name != LOG:
+            raise LaunchError(f"job {status.job} has ended, and there is no log {path}")
         message = ", ".join(filter(None, (status.state, status.message)))
         message = f"job {status.job} has no output yet: {message}"
         if not follow or status.code is not None:

@@ -58,7 +58,7 @@ def command(
     """
     folder = find_run(run)
     more = pop_sbatch_options(values)
-    given = read_options(values, pairs, more, None)
+    given = read_options(values, pairs, more, ())
     changes = "" if code or "snapshot" in given else describe_changes(folder)
     # After a failure, an edit is as likely to be its fix as to belong to another experiment.
     if changes and any(status.state in ("failed", "diverged") for status in job_statuses(folder)):

@@ -32,7 +32,7 @@ from hpc_dl.health import ledger
 from hpc_dl.health.records import FOLDER as HEALTH
 from hpc_dl.health.restarts import read_restarts
 from hpc_dl.launch.elastic.size_changes import read_size_changes
-from hpc_dl.launch.slurm import jobs, record
+from hpc_dl.launch.slurm import arrays, jobs, record
 from hpc_dl.launch.slurm.jobs import KILLED_STATES, SlurmJob, duration, explain_reason
 from hpc_dl.launch.slurm.supervisor import FAILED, FINISHED, STOPPED, Ending
 from hpc_dl.observe import divergence
@@ -54,6 +54,8 @@ _SLURM_ERROR = re.compile(r"^(?:srun|slurmstepd): error: (?!.*: Terminated$).*",
 _COLOR = re.compile(r"\x1b\[[0-9;]*[A-Za-z]")
 #: The number of bytes at the end of a log that are searched for errors.
 _TAIL_BYTES = 1 << 16
+#: The number of lines of a failed job's log that ``--wait`` shows.
+_TAIL_LINES = 20
 #: The states of a task, in the order in which they are ranked.
 STATES = COMPLETE, UNFINISHED, DIVERGED = "complete", "not finished", "diverged"
 
@@ -106,10 +108,11 @@ def job_statuses(run: Path) -> list[JobStatus]:
 def _add_forgotten_tasks(run: Path, number: str, known: list[SlurmJob]) -> list[SlurmJob]:
     """Add the array tasks that Slurm has purged, which it does a few minutes after they end."""
     tasks = {job.number.partition("_")[2]: job for job in known if "_" in job.number}
-    for path in run.glob("[0-9]*/slurm/history"):
-        task = path.parents[1].name
-        tasks.setdefault(task, SlurmJob(f"{number}_{task}", ""))
     # Pending tasks share one entry, such as 3-7.
+    listed = {str(index) for ranges in tasks for index in arrays.expand(ranges)}
+    for path in run.glob("[0-9]*/slurm/history"):
+        if (task := path.parents[1].name) not in listed:
+            tasks[task] = SlurmJob(f"{number}_{task}", "")
     return sorted(tasks.values(), key=lambda job: int(re.findall(r"\d+", job.number)[1])) or known
 
 
@@ -145,8 +148,7 @@ def _job_status(run: Path, array: bool, job: SlurmJob, earlier: Collection[str] 
             message = f"{message}; {resume}"
         # The last error in the log is usually a consequence of the first, or of a stop.
         if ending is None or ending.rank is None:
-            log = run / (f"{task}.log" if folder != run else record.LOG)
-            message = "; ".join(filter(None, (message, last_error(log))))
+            message = "; ".join(filter(None, (message, last_error(_log_of(run, folder)))))
     message = _COLOR.sub("", message)
     starts = len({(event.job, event.start) for event in events})
     done = progress(folder, job.state == "RUNNING")
@@ -201,13 +203,24 @@ def last_error(log: Path) -> str:
         if error.errno in (errno.ENOSPC, errno.EDQUOT):
             return str(error.strerror)
     try:
-        with log.open("rb") as file:
-            file.seek(max(0, log.stat().st_size - _TAIL_BYTES))
-            text = _COLOR.sub("", file.read().decode(errors="replace"))
-            errors = _ERROR.findall(text) or _SLURM_ERROR.findall(text)
+        text = _last_output(log)
     except OSError as error:
         return f"{log}: {error.strerror}"
+    errors = _ERROR.findall(text) or _SLURM_ERROR.findall(text)
     return abridged(errors[-1]) if errors else ""
+
+
+def _log_of(run: Path, folder: Path) -> Path:
+    """Return the log of a run, or of its task in ``folder``."""
+    return run / (record.LOG if folder == run else f"{folder.name}.log")
+
+
+def _last_output(log: Path) -> str:
+    """Return the end of a log, without the output of earlier starts."""
+    with log.open("rb") as file:
+        file.seek(max(0, log.stat().st_size - _TAIL_BYTES))
+        text = _COLOR.sub("", file.read().decode(errors="replace"))
+    return text[max(0, text.rfind("hpc-dl: started on ")) :]
 
 
 def progress(folder: Path, running: bool) -> str:
@@ -338,13 +351,32 @@ def wait_for(run: Path) -> int:
             words = states if len(now) > 1 or not now[0].message else f"{states}: {now[0].message}"
         except LaunchError as error:
             now, words = [], str(error)
+        has_ended = bool(now) and all(status.code is not None for status in now)
+        if has_ended:
+            _show_failures(run, now)
         if words != before:
             click.echo(words, err=True)
             before = words
-        if now and all(status.code is not None for status in now):
+        if has_ended:
             return max(status.code or 0 for status in now)
         time.sleep(pause)
     raise AssertionError("poll_intervals() does not end")
+
+
+def _show_failures(run: Path, statuses: list[JobStatus]) -> None:
+    """Print the end of the first failed job's log, and why each task of an array has failed.
+
+    Only the log has the cause of a failure without an exception, such as a mistyped option.
+    """
+    failed = [status for status in statuses if status.state == FAILED]
+    if failed:
+        log = _log_of(run, failed[0].run)
+        with suppress(OSError):  # The job may have failed before it had a log.
+            lines = _last_output(log).splitlines()[-_TAIL_LINES:]
+            click.echo("\n  ".join([f"{log} ends with:", *lines]), err=True)
+    if len(statuses) > 1:
+        for status in failed:
+            click.echo(f"{status.job} failed: {status.message}", err=True)
 
 
 def is_launched(run: Path) -> bool:

@@ -466,7 +466,7 @@ def command(
         "global_batch": global_batch,
     }
     if nodes:  # Omit --after, which is meaningless once that job has ended.
-        settings = job._replace(after=None).settings()
+        settings = job._replace(after=()).settings()
         key |= json.loads(json.dumps({"site": job.site, "settings": settings}))
     folder = run_folder(job.run_dir, key, create=not job.dry_run)
     places = {size: folder / f"{label(job.command)}-{size}" for size in sizes}

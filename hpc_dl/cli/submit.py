@@ -16,8 +16,9 @@ from hpc_dl.cli.checks.site import check_job
 from hpc_dl.cli.options import as_horovod_option
 from hpc_dl.cli.run_status import jobs_of, wait_for
 from hpc_dl.core.launcher_env import AS_HOROVOD, EXCLUDE_SLOW, real_path
-from hpc_dl.errors import MissingComponentError, OptionError
-from hpc_dl.launch.slurm import jobs, record
+from hpc_dl.errors import DataError, MissingComponentError, OptionError
+from hpc_dl.launch import resume_guard
+from hpc_dl.launch.slurm import jobs, record, snapshot
 from hpc_dl.launch.slurm.jobs import ids
 from hpc_dl.launch.slurm.render import unset_settings, warn_short_time
 from hpc_dl.launch.slurm.resources import SHORT_OPTIONS, gpus_per_node, parse_option
@@ -137,7 +138,7 @@ class JobRequest(NamedTuple):
     given: Mapping[str, Any]
     """The settings that have their own option, by name. Those not given are None."""
     site: str
-    after: str | None
+    after: tuple[str, ...]
     pairs: tuple[str, ...]
     sbatch_arg: tuple[str, ...]
     run_dir: Path | None
@@ -254,7 +255,12 @@ def job_settings(function: Any, without: Collection[str] = ()) -> Any:
     ]
     options += [
         *setting_options([name for name in _SETTINGS if name not in without]),
-        click.option("--after", metavar="RUN|JOB", help="Start only after this job has succeeded."),
+        click.option(
+            "--after",
+            multiple=True,
+            metavar="RUN|JOB",
+            help="Start only after this job has succeeded (repeatable).",
+        ),
         _listing_option("--list-sites", "List the site profiles and exit.", _site_rows),
         _listing_option("--list-settings", "List the keys of --set and exit.", _setting_rows),
         click.option(
@@ -394,7 +400,7 @@ def submit_job(
     click.echo(f"  hpc-dl status {named}\n  hpc-dl logs -f {named}{task}", err=True)
     unnamed = warn_unnamed_data(merged, submission.work)
     hints = (*submission.warnings, *_warn_single_core(submission, settings, job))
-    for hint in filter(None, (*hints, warn_short_time(merged), unnamed)):
+    for hint in filter(None, (*hints, warn_short_time(merged), unnamed, _warn_edited(run))):
         warn(hint)
     if job.wait:
         sys.exit(wait_for(run))
@@ -415,6 +421,36 @@ def _warn_single_core(
         "each rank gets one CPU core, which is rarely enough to load data for a GPU; pass "
         "--cpus-per-task or --cpus-per-gpu, or set cpus_per_task in a site profile"
     ]
+
+
+def _warn_edited(run: Path) -> str:
+    """Warn if a run may find the checkpoints of one beside it that differs only in its files.
+
+    Only the script knows where it will save, so this cannot be a refusal.
+    """
+    new = record.read(run)
+    for earlier in record.runs(run.parent):
+        with suppress(DataError, OptionError):  # Another run's record is no concern of this job.
+            old = record.read(earlier)
+            if earlier == run or (old.command, old.tasks) != (new.command, new.tasks):
+                continue
+            outside = [
+                path
+                for folder in (earlier, *earlier.glob("[0-9]*/"))
+                for path in resume_guard.read_checkpoints(folder / resume_guard.FILE)[0]
+                if not Path(path).is_relative_to(earlier.resolve())
+            ]
+            if not outside:
+                continue
+            if not (changes := snapshot.describe_changes(earlier)):
+                break
+            return (
+                f"{changes} of {os.path.relpath(earlier)}, which had the same command and saved "
+                f"{os.path.relpath(outside[-1])}. If this job uses that place too, it continues "
+                "from those weights or overwrites them. To keep the runs apart, cancel this one, "
+                "and save in os.environ['HPC_DL_RUN_DIR']"
+            )
+    return ""
 
 
 def warn(text: str) -> None:
@@ -440,7 +476,7 @@ def _run_directory(job: JobRequest) -> Iterator[Path]:
 
 
 def read_options(
-    given: Mapping[str, Any], pairs: Sequence[str], more: Sequence[str], after: str | None
+    given: Mapping[str, Any], pairs: Sequence[str], more: Sequence[str], after: Sequence[str]
 ) -> dict[str, Any]:
     """Convert command-line options to job settings.
 
@@ -448,7 +484,7 @@ def read_options(
         given: Options by name. Those not given are None.
         pairs: The ``KEY=VALUE`` arguments of ``--set``.
         more: Extra sbatch options.
-        after: The ID or run directory of a job to wait for.
+        after: The IDs or run directories of the jobs to wait for.
     """
     if given.get("stage_data") == "":  # For example, from an unset shell variable.
         raise OptionError("--stage-data is empty; pass a file or a directory")
@@ -458,7 +494,7 @@ def read_options(
     for option in more:
         if not option.startswith("-") or not option.isprintable():
             raise OptionError(f"--sbatch-arg {option!r}: expected --sbatch-arg=--option=value")
-    if after is not None and (job := _job_to_wait_for(after)):
+    for job in filter(None, map(_job_to_wait_for, after)):
         number, where = jobs.split_cluster(job)
         waits = (found.get("dependency"), f"afterok:{number}")
         found["dependency"] = ",".join(filter(None, waits))

@@ -61,7 +61,7 @@ class ResumeGuard:
         self._recorded: set[str] = set()
         self._has_warned = False
         #: The checkpoints of earlier starts, until the script loads one, and the oldest's time.
-        self._unread, self._since = _read_checkpoints(run / FILE) if is_strict else ({}, 0.0)
+        self._unread, self._since = read_checkpoints(run / FILE) if is_strict else ({}, 0.0)
         if self._unread:
             from hpc_dl.launch.slurm.supervisor import may_be_save
 
@@ -169,7 +169,7 @@ def _has_trained() -> bool:
     return observed.steps > 0 or observed.has_uncounted_steps
 
 
-def _read_checkpoints(record: Path) -> tuple[dict[str, float], float]:
+def read_checkpoints(record: Path) -> tuple[dict[str, float], float]:
     """Return the recorded checkpoints that still exist with their times, and when saving began."""
     found: dict[str, float] = {}
     times = []

@@ -18,8 +18,17 @@ def tasks(script: str) -> list[int]:
     [0, 2, 4, 7]
     """
     options = _OPTION.findall(script)
+    return expand(options[-1][0]) if options else []
+
+
+def expand(ranges: str) -> list[int]:
+    """Return the indices in Slurm's notation for the tasks of an array.
+
+    >>> expand("1-3,7%2")
+    [1, 2, 3, 7]
+    """
     indices = set[int]()
-    for first, last, step in _RANGE.findall(options[-1][0]) if options else ():
+    for first, last, step in _RANGE.findall(ranges.partition("%")[0]):
         indices.update(range(int(first), int(last or first) + 1, int(step or 1)))
     return sorted(indices)
 

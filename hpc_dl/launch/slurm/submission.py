@@ -328,6 +328,7 @@ def resume(
             backup = next(name for name in backups if not (run / name).exists())
             shutil.copy2(run / record.SCRIPT, changes.replace(backup))
             saved = replace(_write_scripts(revised, changes), jobs=saved.jobs, run_id=saved.run_id)
+        _check_dependency(run, saved)
         script = Path(record.SCRIPT)
         if saved.template == "array" and not continues:
             script = _remaining_script(run, changes)
@@ -345,6 +346,27 @@ def resume(
         own = saved.settings.get("environment", ())
         environ = variables.restore(stored, submit_environment("", os.environ), own, warn)
         return _queue(saved, run, changes, environ, *options, script=script)
+
+
+def _check_dependency(run: Path, saved: Record) -> None:
+    """Refuse to queue a run that still has to wait for a job which has ended without success.
+
+    Slurm would hold it forever, or start it at once if it has forgotten that job.
+    """
+    if any(run.glob("slurm/history")) or any(run.glob("[0-9]*/slurm/history")):
+        return  # The run has started, so its dependency was satisfied.
+    dependency = relocation.word_after("#SBATCH --dependency=", _read_script(run))
+    cluster = saved.jobs[-1].partition(";")[2] if saved.jobs else ""
+    for numbers in re.findall(r"afterok:([\d_:]+)", dependency):
+        for number in numbers.split(":"):
+            known = jobs.find(f"{number};{cluster}")
+            has_succeeded = bool(known) and all(job.state == "COMPLETED" for job in known)
+            if all(job.ended for job in known) and not has_succeeded:
+                raise OptionError(
+                    f"{run} waits for job {number}, which has ended, and Slurm has no record that "
+                    "it succeeded; pass --set dependency=afterok:JOB to wait for the job that "
+                    "continues it, or --set dependency= to start without waiting"
+                )
 
 
 def _finished_error(run: Path) -> OptionError:

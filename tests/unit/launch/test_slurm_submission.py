@@ -13,7 +13,7 @@ from click.testing import CliRunner, Result
 
 from hpc_dl.cli import main
 from hpc_dl.cli import run_status as watch
-from hpc_dl.launch.slurm import record
+from hpc_dl.launch.slurm import jobs, record
 from hpc_dl.launch.slurm.submission import submit_environment
 from hpc_dl.observe.heartbeat import RunPosition
 from hpc_dl.observe.reporter import Reporter
@@ -51,6 +51,11 @@ def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.chdir(tmp_path)
     (tmp_path / "train.py").touch()
     return tmp_path
+
+
+@pytest.fixture
+def no_package_list(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(record, "describe_environment", lambda folder: "")  # It is slow.
 
 
 def hpc_dl(*arguments: str) -> Result:
@@ -241,6 +246,50 @@ def test_a_job_waits_for_others(here: Path) -> None:
     assert "#SBATCH --dependency=after:7,afterok:101\n" in script
 
 
+def test_a_job_waits_for_every_run_that_it_names(here: Path) -> None:
+    for number in ("101", "102"):
+        (here / number).write_text("RUNNING\n")
+    script = hpc_dl("submit", "train.py", "--after=101", "--after=102", "--dry-run").output
+    assert "#SBATCH --dependency=afterok:101,afterok:102\n" in script
+
+
+@pytest.mark.usefixtures("no_package_list")
+def test_a_resumed_job_does_not_wait_for_one_that_has_not_succeeded(here: Path) -> None:
+    """Slurm would hold it forever, or start it at once after forgetting the other job."""
+    (here / "7").write_text("RUNNING\n")
+    hpc_dl("submit", "train.py", "--after=7", "--run-dir", "run")
+    assert hpc_dl("resume", "run").exit_code == 0
+    (here / "7").write_text("FAILED\n")
+    assert "--set dependency=" in hpc_dl("resume", "run").output
+    (here / "7").unlink()
+    assert "--set dependency=" in hpc_dl("resume", "run").output
+    assert len(calls(here)) == 2
+    (here / "8").write_text("RUNNING\n")
+    assert hpc_dl("resume", "run", "--set", "dependency=afterok:8").exit_code == 0
+    (here / "8").unlink()
+    write_history(here / "run", "", "started on n1")  # So job 8 has succeeded.
+    assert hpc_dl("resume", "run").exit_code == 0
+
+
+@pytest.mark.parametrize("place", ["shared", "runs/a"])
+@pytest.mark.usefixtures("no_package_list")
+def test_an_edit_that_may_continue_the_weights_of_another_run_is_named(
+    here: Path, place: str
+) -> None:
+    (here / "config.yaml").write_text("lr: 0.1")
+    hpc_dl("submit", "train.py", "--run-dir", "runs/a")
+    saved = here / place / "last.pt"
+    saved.parent.mkdir(exist_ok=True)
+    saved.touch()
+    event = {"event": "saved", "text": str(saved), "time": 1}
+    (here / "runs" / "a" / "saves.jsonl").write_text(json.dumps(event) + "\n")
+    assert "last.pt" not in hpc_dl("submit", "train.py").output
+    (here / "config.yaml").write_text("lr: 0.01")
+    assert "last.pt" not in hpc_dl("submit", "train.py", "other").output
+    output = hpc_dl("submit", "train.py").output
+    assert ("last.pt" in output and "config.yaml" in output) == (place == "shared")
+
+
 def test_options_of_sbatch_add_up_however_they_are_given(here: Path) -> None:
     both = ("--set", "sbatch_args=--exclusive", "--sbatch-arg=--nice=10")
     message = hpc_dl("submit", "train.py", "--dry-run", *both).output
@@ -420,6 +469,39 @@ def test_the_error_of_a_failed_job_is_shown(here: Path) -> None:
     assert (
         watch.job_statuses(here / "runs" / "a")[0].message == f"failed with exit code 1; {message}"
     )
+
+
+@pytest.mark.usefixtures("no_package_list")
+def test_waiting_shows_the_log_of_the_failed_start(
+    here: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    hpc_dl("sweep", "train.py", "--grid", "lr=1,2", "--run-dir", "study")
+    for task, (outcome, words) in enumerate((("finished",) * 2, ("", "failed with exit code 2"))):
+        (here / "study" / str(task)).mkdir()
+        write_history(here / "study" / str(task), outcome, words)
+    starts = ("ValueError: fixed since", "train.py: error: unrecognized arguments: --lr=2")
+    (here / "study" / "1.log").write_text("".join(f"hpc-dl: started on n1\n{x}\n" for x in starts))
+    assert watch.wait_for(here / "study") == 1
+    shown = capsys.readouterr().err
+    assert "101_1 failed: failed with exit code 2" in shown
+    assert starts[1] in shown
+    assert starts[0] not in shown
+
+
+@pytest.mark.usefixtures("no_package_list")
+def test_the_queued_tasks_of_a_resumed_sweep(here: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    hpc_dl("sweep", "train.py", "--grid", "lr=1,2,3", "--run-dir", "runs/study")
+    study = here / "runs" / "study"
+    for task, outcome in enumerate(("finished", "")):
+        (study / str(task)).mkdir()
+        write_history(study / str(task), outcome, "started on n1")
+        (study / f"{task}.log").write_text(f"output of {task}\n")
+    monkeypatch.setattr(jobs, "find", lambda job: [jobs.SlurmJob("101_1-2%1", "PENDING")])
+    assert [status.state for status in watch.job_statuses(study)] == ["finished", "pending"]
+    for name in ("101_1", "runs/study/1"):
+        assert hpc_dl("logs", name).output == "output of 1\n"
+    # `logs -f` gives up only if the job that this message describes has ended.
+    assert "pending" in hpc_dl("logs", "runs/study", "--task=2").output
 
 
 def test_a_job_that_slurm_cuts_off_can_be_resumed(here: Path) -> None:
