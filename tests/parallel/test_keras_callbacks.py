@@ -407,3 +407,24 @@ def test_batch_normalisation_trains_like_one_rank(rows):
     assert furthest(alone, together) <= 2e-4
     with pytest.raises(OptionError, match="fused"):
         hvd.SyncBatchNormalization(fused=True)
+
+
+def test_metrics_are_combined_under_the_names_that_compile_gives_them():
+    """Keras prefixes the name of the output, and "weighted" if a name occurs twice."""
+    x = keras.Input((1,))
+    net = keras.Model(x, [keras.layers.Dense(1, name=name)(x) for name in "ab"])
+    net.set_weights([np.ones((1, 1)), np.zeros(1)] * 2)
+    net.compile(
+        hvd.DistributedOptimizer(keras.optimizers.SGD(0.0)),
+        "mse",
+        metrics=[[keras.metrics.Recall(name="recall")] for _ in "ab"],
+        weighted_metrics=[[], [keras.metrics.Recall(name="recall")]],
+        run_eagerly=True,
+    )
+    # Each rank finds one of its positives.
+    scores = np.eye(hvd.rank() + 1, 1)
+    data = scores, [np.ones_like(scores)] * 2
+    callbacks = [hvd.callbacks.MetricAverageCallback()]
+    logs = net.fit(*data, validation_data=data, verbose=0, callbacks=callbacks).history
+    for name in ("a_recall", "b_recall", "b_weighted_recall"):
+        assert logs[name] + logs[f"val_{name}"] == pytest.approx([2 / (hvd.size() + 1)] * 2)

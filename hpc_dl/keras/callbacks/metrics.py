@@ -54,6 +54,8 @@ class _MetricState(NamedTuple):
 
     prefix: str
     """The prefix of the metric's names in the logs."""
+    name: str
+    """The metric's name in the logs, without that prefix."""
     metric: Any
     values: list[Array]
     results: dict[str, Array]
@@ -88,10 +90,10 @@ class MetricStates(Callback):
         # A custom step or an earlier callback may have logged another value under the same name.
         arrays = [x for s in states for x in (_is_logged(s, logs), *s.values)]
         means = iter(_average_arrays(arrays))
-        for prefix, metric, values, _ in states:
-            is_logged, *merged = (next(means) for _ in range(1 + len(values)))
+        for state in states:
+            is_logged, *merged = (next(means) for _ in range(1 + len(state.values)))
             if is_logged > 1 - 1e-9:
-                results = _results_of_state(metric, merged, prefix)
+                results = _results_of_state(state, merged)
                 combined |= {name: _plain(x) for name, x in results.items() if name in names}
         return combined
 
@@ -99,16 +101,29 @@ class MetricStates(Callback):
 def model_metrics(model: Any) -> Iterator[Any]:
     """Yield the metrics of a model, without the containers in which ``compile`` keeps them."""
     for metric in model.metrics:
-        is_container = type(metric).__name__ == "CompileMetrics"
-        yield from metric.metrics if is_container else [metric]
+        yield from metric.metrics if _is_container(metric) else [metric]
+
+
+def _is_container(metric: Any) -> bool:
+    return type(metric).__name__ == "CompileMetrics"
+
+
+def _named_metrics(model: Any) -> Iterator[tuple[str, Any]]:
+    """Yield each metric of a model with its name in the logs."""
+    for metric in model.metrics:
+        if not _is_container(metric):
+            yield metric.name, metric
+        elif metric.built:
+            # The container adds the name of the output, and renames duplicates.
+            yield from zip(metric.result(), metric.metrics, strict=False)
 
 
 def _read_metrics(model: Any, prefix: str) -> list[_MetricState]:
     if global_process_set.is_single() or has_global_metrics(model, training=not prefix):
         return []
     return [
-        _MetricState(prefix, metric, _values(metric), _results(metric, prefix))
-        for metric in model_metrics(model)
+        _MetricState(prefix, name, metric, _values(metric), _results(prefix, name, metric))
+        for name, metric in _named_metrics(model)
         if metric.variables
     ]
 
@@ -117,10 +132,10 @@ def _values(metric: Any) -> list[Array]:
     return [np.array(to_numpy(variable)) for variable in metric.variables]
 
 
-def _results(metric: Any, prefix: str) -> dict[str, Array]:
+def _results(prefix: str, name: str, metric: Any) -> dict[str, Array]:
     result = metric.result()
-    named = result if isinstance(result, dict) else {metric.name: result}
-    return {prefix + name: _as_array(value) for name, value in named.items()}
+    named = result if isinstance(result, dict) else {name: result}
+    return {prefix + key: _as_array(value) for key, value in named.items()}
 
 
 def _is_logged(state: _MetricState, logs: dict[str, Any]) -> Array:
@@ -131,11 +146,13 @@ def _is_logged(state: _MetricState, logs: dict[str, Any]) -> Array:
         return all(np.array_equal(a, b, equal_nan=True) for a, b in logged)
 
     # On torch, a logged count is a view of its variable, which the validation has overwritten.
-    return np.array(has(state.results) or has(_results(state.metric, state.prefix)), np.float64)
+    is_logged = has(state.results) or has(_results(state.prefix, state.name, state.metric))
+    return np.array(is_logged, np.float64)
 
 
-def _results_of_state(metric: Any, means: Sequence[Array], prefix: str) -> dict[str, Array]:
+def _results_of_state(state: _MetricState, means: Sequence[Array]) -> dict[str, Array]:
     """Return a metric's results for all ranks, given the mean of each of its variables."""
+    metric = state.metric
     own = _values(metric)
     # Keras' metrics keep sums. A custom one may keep its latest value instead, which must not be
     # multiplied, and its mean state gives the same ratios. Integers have no mean, and are counts.
@@ -146,7 +163,7 @@ def _results_of_state(metric: Any, means: Sequence[Array], prefix: str) -> dict[
         for variable, mean, x in zip(metric.variables, means, own, strict=True):
             value = np.rint(mean * factor) if x.dtype.kind in "iu" else mean * factor
             variable.assign(np.asarray(value, x.dtype))
-        return _results(metric, prefix)
+        return _results(state.prefix, state.name, metric)
     finally:
         for variable, x in zip(metric.variables, own, strict=True):
             variable.assign(x)
