@@ -80,6 +80,26 @@ def test_a_model_without_input_is_broadcast_before_its_first_batch(steps):
     assert furthest(before[-2:], net.get_weights()[-2:]) == 0
 
 
+@pytest.mark.skipif(BACKEND != "tensorflow", reason="on torch, Keras builds the model itself")
+@pytest.mark.filterwarnings("ignore:.*unbuilt state:UserWarning")
+def test_a_layer_that_only_training_calls_is_built_and_broadcast():
+    class WithAuxiliaryHead(keras.Model):
+        def __init__(self):
+            super().__init__()
+            self.dense, self.head = keras.layers.Dense(3), keras.layers.Dense(1)
+            self.norm = keras.layers.BatchNormalization(synchronized=True)
+
+        def call(self, x, training=False):
+            if training:
+                self.add_loss(keras.ops.mean(self.head(x) ** 2))
+            return self.dense(self.norm(x, training=training))
+
+    net = WithAuxiliaryHead()
+    fit(net, keras.optimizers.SGD(0.1))
+    assert net.head.built
+    assert equal_on_all_ranks(net.get_weights())
+
+
 def test_a_rank_that_has_made_more_before():
     """Names of layers depend on the layers made before, and on where they were built."""
     layers, x = keras.layers, np.arange(24.0).reshape(4, 6)

@@ -170,9 +170,9 @@ def build_model(model: Any, data: Any) -> None:
 
     x, _, _ = keras.utils.unpack_x_y_sample_weight(data.element_spec)
     if is_keras2(model):
-        tf.function(lambda inputs: model(inputs, training=False)).get_concrete_function(x)
+        tf.function(lambda inputs: model(inputs, training=True)).get_concrete_function(x)
     else:
-        compute_output_spec(model, tf.nest.map_structure(symbolic, x), training=False)
+        compute_output_spec(model, tf.nest.map_structure(symbolic, x), training=True)
 
 
 def call_before_first_batch(model: Any, act: Callable[[Any], None]) -> None:
