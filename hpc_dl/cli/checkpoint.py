@@ -491,7 +491,10 @@ def _open_store(folder: Path) -> tuple[Store, Contents]:
             [],
         )
     if not any(found):
-        raise CheckpointError(f"there are no checkpoints in {store.root}")
+        raise CheckpointError(
+            f"there are no checkpoints in {store.root}; pass the directory that the script gives "
+            "its Checkpointer, or for a sweep the directory of one task"
+        )
     return store, found
 
 

@@ -96,6 +96,11 @@ def read(run: Path) -> Record:
         values["jobs"], values["command"] = tuple(values["jobs"]), tuple(values["command"])
         return Record(**values | {"tasks": tuple(values["tasks"])})
     except FileNotFoundError:
+        if run.name.isdecimal() and (run.parent / SUBMIT).exists():
+            raise OptionError(
+                f"{run} is a task of the sweep or array in {run.parent}; pass that directory, "
+                "which stands for all of its tasks"
+            ) from None
         raise OptionError(
             f"{run} holds no {SUBMIT}; pass a run directory from `hpc-dl submit`, or a job ID"
         ) from None

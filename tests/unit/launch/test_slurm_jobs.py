@@ -91,6 +91,8 @@ def test_a_record_is_read_as_it_was_written(tmp_path: Path) -> None:
     assert (found.jobs, found.command, found.tasks) == (kept.jobs, kept.command, kept.tasks)
     with pytest.raises(OptionError, match=r"holds no submit.json"):
         record.read(tmp_path / "none")
+    with pytest.raises(OptionError, match=f"sweep or array in {tmp_path};"):
+        record.read(tmp_path / "1")
 
 
 def test_a_torn_history_is_read_as_far_as_it_goes(tmp_path: Path) -> None:
