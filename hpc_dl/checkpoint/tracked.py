@@ -43,6 +43,7 @@ class TrackedObjects:
         self.by_name: dict[str, object] = {}
         self._leaves: list[tuple[str, Part]] = []
         self._reported_code: set[str] = set()
+        self._has_reported_optimizer = False
 
     def add(self, things: Mapping[str, object]) -> None:
         """Add objects; see ``Checkpointer.track``."""
@@ -171,8 +172,36 @@ class TrackedObjects:
 
     def state(self) -> dict[str, Any]:
         """Return the nested state, with that of this rank under ``OF_RANK``."""
+        if is_initialized() and current().comm.rank == 0 and not self._has_reported_optimizer:
+            self._warn_of_missing_optimizer()
         part = self._part()
         return {**self._without_code(part.state()), OF_RANK: part.rank_state()}
+
+    def _warn_of_missing_optimizer(self) -> None:
+        """Warn if a ``DistributedOptimizer`` trains tracked parameters that no tracked one has."""
+        torch = sys.modules.get("torch")
+        kind = () if torch is None else torch.optim.Optimizer
+        tracked = [thing for thing in self.objects() if isinstance(thing, kind)]
+        if not tracked:  # The script saves only weights, or its optimizers within another object.
+            return
+        synchronizers: list[Any] = [x for x in current().optimizers if hasattr(x, "named")]
+        wrapped = [found for x in synchronizers if (found := x._optimizer()) is not None]
+        # Loading the optimizer from before wrapping does not restore the wrapped one.
+        given = {id(x._given) for x in wrapped}
+        covered = {id(p) for x in tracked if id(x) not in given for p in _parameters_of(x)}
+        names = {id(p): name for name, p in reversed(list(self.named_parameters()))}
+        for optimizer in wrapped:
+            for p in _parameters_of(optimizer):
+                if p.requires_grad and id(p) in names and id(p) not in covered:
+                    self._has_reported_optimizer = True
+                    log.warning(
+                        "the %s that trains %r is not tracked. Unless another tracked object holds "
+                        "it, a resumed run continues without its state. Pass the result of every "
+                        "DistributedOptimizer to track()",
+                        type(optimizer).__name__,
+                        names[id(p)],
+                    )
+                    return
 
     def state_for_new_rank(self) -> dict[str, Any]:
         """Return the state to send to a newly admitted rank."""
@@ -252,6 +281,10 @@ class TrackedObjects:
         part = part_of("", {**self.by_name, GENERATORS: generators()})
         assert isinstance(part, NamedParts)
         return part
+
+
+def _parameters_of(optimizer: Any) -> Iterator[Any]:
+    return (p for group in optimizer.param_groups for p in group["params"])
 
 
 def _with_own_code(part: Part, state: Any, name: str) -> Any:

@@ -1,7 +1,10 @@
 """An optimizer's parameters: their names, their comparison across ranks, and hyperparameters."""
 
+import logging
+import weakref
 from collections.abc import Callable, Iterable, Iterator, MutableMapping, Sequence
 from contextlib import contextmanager
+from functools import partial
 from numbers import Real
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
@@ -20,6 +23,8 @@ from hpc_dl.sync.parameters import ParameterSpec
 
 if TYPE_CHECKING:
     from hpc_dl.torch.onebit import SharedMomentum
+
+log = logging.getLogger("hpc_dl")
 
 
 def from_rank_0(comm: Communicator, row: Array) -> Array:
@@ -174,6 +179,9 @@ class SharedParamGroups(torch.optim.Optimizer):
         # An existing scheduler has replaced `step` on the instance, which must not hide ours.
         self.__dict__.update({k: v for k, v in vars(given).items() if k != "step"})
         self._given = given
+        # A wrapper that skips `Optimizer.__init__` has no hooks.
+        if "_optimizer_load_state_dict_post_hooks" in vars(given):
+            self.register_load_state_dict_post_hook(partial(_warn_of_load, weakref.ref(self)))
         if not hasattr(self, "defaults"):
             self.defaults = {}
         pop_global_state(
@@ -203,6 +211,17 @@ class SharedParamGroups(torch.optim.Optimizer):
                 holder.param_groups = groups
         if "state" in vars(self):
             self._given.state = self.state
+
+
+def _warn_of_load(reference: "weakref.ref[SharedParamGroups]", loaded: object) -> None:
+    """Warn if the given optimizer has loaded a state, which replaces all that it has shared."""
+    if (wrapped := reference()) is not None and loaded is wrapped._given:
+        log.warning(
+            "load_state_dict() was called on the %s that was passed to DistributedOptimizer, so "
+            "the wrapped optimizer continues without that state. Load the state into the result "
+            "of DistributedOptimizer, and pass that result to a Checkpointer",
+            type(loaded).__name__,
+        )
 
 
 def rates_of(optimizer: Any) -> Array:

@@ -2,6 +2,7 @@
 
 import copy
 import gc
+import operator
 from collections import defaultdict
 from contextlib import nullcontext
 from functools import partial
@@ -14,6 +15,8 @@ from torch.nn.utils import clip_grad_norm_
 from torch.optim import LBFGS, SGD, Adam
 
 import hpc_dl.torch as hvd
+from hpc_dl.checkpoint import Checkpointer
+from hpc_dl.comm.base import warn_once
 from hpc_dl.errors import HpcDlError, MismatchError, OptionError, UnsupportedError
 
 several_ranks = pytest.mark.skipif("hvd.init() or hvd.size() == 1", reason="nothing is reduced")
@@ -151,6 +154,83 @@ def test_sharding_says_when_it_skips_a_zeroed_gradient(set_to_none, caplog):
         optimizer.step()
         is_said = step >= 2 and not set_to_none and hvd.rank() == 0
         assert caplog.text.count("set_to_none=False") == is_said
+
+
+@several_ranks
+@pytest.mark.parametrize("name", ["iadd", "isub", "mul", "truediv", "pow", "eq", "ne", "gt"])
+def test_an_operator_on_a_sharded_gradient_names_the_option(name):
+    run = Run()
+    optimizer, p = run.optimizer(sgd, **SHARDED), run.net[0].weight
+    run.backward(optimizer)
+    for operands in (p.grad, 2), (p.grad, p.grad), (torch.ones_like(p), p.grad):
+        with pytest.raises(UnsupportedError, match="shard="):
+            getattr(operator, name)(*operands)
+    assert None not in [p.grad]
+    assert p.grad in {p.grad}
+
+
+@several_ranks
+def test_the_data_of_a_sharded_gradient_can_be_scaled_but_not_replaced():
+    def script(run):
+        optimizer, p = run.optimizer(sgd, **SHARDED), run.net[0].weight
+        run.backward(optimizer)
+        p.grad.data /= 2
+        p.grad *= 3
+        if not run.is_control:
+            with pytest.raises(UnsupportedError, match="shard="):
+                p.grad.data = torch.ones_like(p)
+        optimizer.step()
+
+    assert_like_one_process(script)
+
+
+@several_ranks
+@pytest.mark.parametrize("requires_grad", [True, False])
+def test_sharding_says_when_it_skips_a_master_copy(requires_grad, caplog):
+    warn_once.cache_clear()
+    master = torch.ones(4, requires_grad=requires_grad)
+    optimizer = hvd.DistributedOptimizer(sgd([master]), **SHARDED)
+    master.grad = torch.ones(4)
+    optimizer.step()
+    assert ("requires_grad_(True)" in caplog.text) == (not requires_grad and hvd.rank() == 0)
+
+
+@pytest.mark.parametrize("options", [{}, DILOCO])
+def test_loading_into_the_optimizer_from_before_wrapping_warns(options, caplog):
+    given = Adam(Run().net.parameters())
+    wrapped = hvd.DistributedOptimizer(given, **options)
+    wrapped.load_state_dict(wrapped.state_dict())
+    assert "load_state_dict()" not in caplog.text
+    given.load_state_dict(given.state_dict())
+    assert "load_state_dict()" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("tracked", "warns"),
+    [
+        ("first", True),
+        ("first given", True),
+        ("first second", False),
+        ("later", False),
+        ("", False),
+    ],
+)
+def test_a_checkpointer_names_an_optimizer_that_it_lacks(tracked, warns, tmp_path, caplog):
+    run, other = Run(), Run()
+    _of_another_model = other.optimizer(sgd)
+    given = Adam(run.net[2:].parameters())
+    optimizers = {
+        "first": run.optimizer(sgd, run.net[0]),
+        "second": hvd.DistributedOptimizer(given),
+        "given": given,
+    }
+    if tracked == "later":
+        optimizers["later"] = run.optimizer(sgd)
+    with Checkpointer(hvd.broadcast_object(str(tmp_path))) as checkpoint:
+        checkpoint.track(model=run.net, **{name: optimizers[name] for name in tracked.split()})
+        checkpoint.save(1)
+        checkpoint.save(2)
+    assert caplog.text.count("Adam that trains 'model/2.weight'") == (warns and hvd.rank() == 0)
 
 
 def test_the_options_of_an_earlier_optimizer_have_no_effect():

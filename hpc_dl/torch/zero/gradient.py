@@ -8,6 +8,7 @@ import weakref
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
+from numbers import Number
 from typing import Any
 
 import numpy as np
@@ -83,6 +84,29 @@ class ShardedGradient(torch.Tensor):
         """Show only the shape and dtype, since no rank has all the values."""
         return f"ShardedGradient(shape={tuple(self.shape)}, dtype={self.dtype})"
 
+    @property
+    def data(self) -> torch.Tensor:
+        """Another proxy for the same gradient."""
+        return super().data
+
+    @data.setter
+    def data(self, value: torch.Tensor) -> None:
+        # `p.grad.data /= 2` assigns the proxy that it has changed in place.
+        if not isinstance(value, ShardedGradient) or value._parameter_id != self._parameter_id:
+            raise _refusal("assignment to p.grad.data")
+
+    def _refuse_operator(self, other: Any) -> Any:
+        if isinstance(other, torch.Tensor | Number):
+            raise _refusal("arithmetic or comparison with p.grad")
+        return NotImplemented
+
+    # torch's operators swallow every TypeError, and so an UnsupportedError. `+=` would then fail
+    # without a reason, and `==` would compare identities. The in-place forms fall back on these.
+    __add__ = __radd__ = __sub__ = __rsub__ = __mul__ = __rmul__ = _refuse_operator
+    __truediv__ = __rtruediv__ = __pow__ = __matmul__ = __rmatmul__ = _refuse_operator
+    __eq__ = __ne__ = __lt__ = __le__ = __gt__ = __ge__ = _refuse_operator
+    __hash__ = torch.Tensor.__hash__
+
     @classmethod
     def __torch_dispatch__(  # type: ignore[override]
         cls, func: Any, types: Iterable[type], args: tuple[Any, ...] = (), kwargs: Any = None
@@ -117,14 +141,18 @@ class ShardedGradient(torch.Tensor):
                 "several passes per step, pass backward_passes_per_step to DistributedOptimizer, "
                 "and do not use compiled autograd; for several losses, call backward() on their sum"
             )
-        raise UnsupportedError(
-            f"{func}: each rank has only a shard of this gradient (shard=...). "
-            "torch.nn.utils.clip_grad_norm_, clip_grad_value_, norms and in-place multiplication "
-            "are supported; other operations need an optimizer without shard="
-        )
+        raise _refusal(str(func))
 
 
 allow_foreach(ShardedGradient)
+
+
+def _refusal(operation: str) -> UnsupportedError:
+    return UnsupportedError(
+        f"{operation}: each rank has only a shard of this gradient (shard=...). "
+        "torch.nn.utils.clip_grad_norm_, clip_grad_value_, norms and in-place multiplication "
+        "are supported; other operations need an optimizer without shard="
+    )
 
 
 def _for_each(

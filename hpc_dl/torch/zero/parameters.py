@@ -15,6 +15,7 @@ import numpy as np
 import torch
 from torch.utils._pytree import tree_map
 
+from hpc_dl.comm.base import warn_once
 from hpc_dl.core.arrays import StoredTensor, host_view, is_host_device, torch_view
 from hpc_dl.errors import UnsupportedError
 from hpc_dl.former_names import renamed_attribute, renamed_keywords
@@ -275,6 +276,15 @@ class ShardedParameters:
         Raises:
             UnsupportedError: The gradients are sharded, and a proxy was replaced with a tensor.
         """
+        for p in self.rows:
+            if not p.requires_grad and p.grad is not None and p not in self._places:
+                warn_once(
+                    self.group.comm.rank,
+                    f"{self.names[p]!r} has a gradient but requires_grad=False, so an optimizer "
+                    "with shard= does not update it. If you set its gradient yourself, as for a "
+                    "master copy, call requires_grad_(True) on it",
+                )
+                break
         for p, place in list(self._places.items()):
             gradient = p.grad
             if self.has_whole_gradients:
