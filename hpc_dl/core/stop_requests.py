@@ -124,6 +124,8 @@ class StopRequests:
         self._link: socket.socket | None = None
         self._received: dict[int, float] = {}
         """The Unix time at which each signal was last noticed."""
+        self.may_have_missed_signals = False
+        """Whether `has_reached_script` has found the wakeup descriptor replaced."""
         self._reader, self._writer = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         signal.set_wakeup_fd(self._writer, warn_on_full_buffer=False)
         os.register_at_fork(after_in_child=self._leave)
@@ -186,12 +188,12 @@ class StopRequests:
             return True
         requests, received = self._read_requests(), set(self._read_signals())
         if not self._stop_observing():  # asyncio, for one, installs a descriptor of its own.
+            self.may_have_missed_signals = True
             received |= {signal.SIGUSR1} if requests else set()
         if not requests:  # Scripts also use this signal for other purposes, such as a stack dump.
             received.discard(signal.SIGUSR1)
-        if (
-            signal.SIGTERM in requests
-        ):  # Slurm sends it to all ranks, and native code may handle it.
+        # Slurm sends it to all ranks, and native code may handle it.
+        if signal.SIGTERM in requests:
             received.add(signal.SIGTERM)
         return bool((received & {signal.SIGUSR1, signal.SIGTERM}) - intercepted)
 

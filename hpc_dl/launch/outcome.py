@@ -69,11 +69,13 @@ class RankRecord:
         if was_stopped and (speaks_for_job or not self._is_dispensable):
             self._mark("stopped")
         if report.code != 0:
-            _record_error(report, self._path)
+            _record_error(report, self._path, was_stopped)
             if not self._is_dispensable:
                 record_failure(report.code, self._path)
             return
         if speaks_for_job:
+            if self._requests.may_have_missed_signals:
+                self._mark("unobserved")
             ended: Outcome = "stopped" if was_stopped else "finished"
             try:
                 write("saved" if report.resumable else ended, self._path)
@@ -127,14 +129,14 @@ def record_failure(exit_code: int, path: Path | None) -> None:
             os.symlink(str(exit_code), path.with_name("failure"))
 
 
-def _record_error(report: ExitReport, path: Path) -> None:
+def _record_error(report: ExitReport, path: Path, was_stopped: bool) -> None:
     """Record the report of the first rank that fails, next to the outcome file.
 
     From it, the supervisor tells a device error from a bug. Later errors may be mere consequences.
     """
     if report.code != os.EX_TEMPFAIL:
         place, text = find_place(), report.traceback[-TRACEBACK_LIMIT:]
-        fields = {"rank": place.rank, "node": place.node, "error": text}
+        fields = {"rank": place.rank, "node": place.node, "error": text, "stopped": was_stopped}
         with suppress(OSError):
             flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
             with open(os.open(path.with_name("error"), flags, 0o600), "w") as file:

@@ -265,13 +265,15 @@ def find_crash(code: int, first: Mapping[str, Any], log: str) -> Optional[Crash]
 
     Args:
         code: The exit code that the first failing rank has recorded, or 0.
-        first: Its ``rank``, ``node``, ``error`` (the traceback) and ``summary``.
+        first: Its ``rank``, ``node``, ``error`` (the traceback) and ``summary``, and whether its
+            script had been ``stopped`` by a signal, as srun does after another rank's failure.
         log: The end of the job's output, which alone tells of ranks that could record nothing.
     """
     recorded = None
     if code:
         error = first.get("error", "")
-        is_indirect = bool(_FOLLOW_ON.search(error) or _STOPPED_CHILD.search(error))
+        is_follow_on = _FOLLOW_ON.search(error) or _STOPPED_CHILD.search(error)
+        is_indirect = bool(is_follow_on or first.get("stopped"))
         where = first.get("rank"), first.get("node", "")
         recorded = Crash(code, where[0], where[1], first.get("summary", ""), is_indirect)
         if not is_indirect:
@@ -795,7 +797,7 @@ class Supervisor:
         self.rename_excluded_nodes()
         facts = self.gather_facts(exit_code)
         ending = self.ending = classify(facts)
-        says_saved = exit_code == os.EX_TEMPFAIL or facts.outcome == "saved"
+        says_saved = facts.exit_code == os.EX_TEMPFAIL or facts.outcome == "saved"
         saved = (
             ending.state == FINISHED
             or (says_saved and not facts.from_scratch)
@@ -840,6 +842,9 @@ class Supervisor:
             outcome = "stopped"
         elif not outcome and "srun" in marks:
             outcome = "started"
+        elif outcome == "finished" and "unobserved" in marks and job_state(self.job).preempted:
+            # At the start of a grace time, Slurm signals only the ranks, and they could not tell.
+            return Facts(exit_code, "stopped", request=PREEMPTION)
         if exit_code == 0 and outcome == "finished":
             return Facts(exit_code, outcome)
         refusal = self.evidence.saves("refused")
@@ -859,14 +864,20 @@ class Supervisor:
         is_explained = outcome.partition(" ")[0] in ("saved", "requeue")
         is_explained |= outcome == "stopped" and self.signalled
         # When Slurm terminates ranks, others may fail merely because their peers are gone.
-        if is_explained or exit_code in (None, os.EX_TEMPFAIL) or state.ending or state.preempted:
+        if is_explained or exit_code is None or state.ending or state.preempted:
             return facts
         log = read_text(LOG, max(self.log_offset, file_size(LOG) - LOG_BYTES))
         first = (read_lines(self.path("error")) or [{}])[0]
         code = 0
         with suppress(OSError, ValueError):
             code = int(os.readlink(self.path("failure")))
-        crash, failure = find_crash(code, first, log), self.find_failure(first, log)
+        crash = find_crash(code, first, log)
+        if exit_code == os.EX_TEMPFAIL:
+            if outcome != "stopped" or crash is None or crash.is_indirect:
+                return facts
+            # srun has signaled the ranks because one had failed, and returns the highest code.
+            facts = facts._replace(exit_code=crash.code)
+        failure = self.find_failure(first, log)
         if failure is not None and failure.cause != OUT_OF_MEMORY:
             # Close to the time limit, the job is requeued anyway, and cannot check its nodes.
             return facts if self.signalled else facts._replace(failure=failure)

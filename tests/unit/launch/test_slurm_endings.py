@@ -121,6 +121,8 @@ EVENTS = {
     "hang": (FAILED, "hang", "restart"),
 }
 CODES = {"error": 1, "crash": 139, "kill": 137}
+#: In these cases, the exit codes and the records of the ranks alone suggest another ending.
+AMBIGUOUS = {("exits with 1", "crash"), ("exits with 75", "error"), ("uses asyncio", "preemption")}
 
 
 def expected(script: str, event: str) -> tuple[str, str, str]:
@@ -136,6 +138,7 @@ def cases():
             if (script, event) == ("has ended", "error"):
                 continue  # Python ignores an exception in an exit handler.
             is_main = script in ("exits with 0", "has ended") or event == "warning"
+            is_main |= (script, event) in AMBIGUOUS
             marks = () if is_main else pytest.mark.slow
             yield pytest.param(script, event, marks=marks, id=f"{script}-{event}")
 

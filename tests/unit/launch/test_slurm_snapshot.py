@@ -4,6 +4,7 @@ import errno
 import json
 import os
 import re
+import shlex
 import shutil
 import subprocess
 import sys
@@ -603,12 +604,17 @@ def test_a_snapshot_of_an_earlier_release_is_read_by_its_own_reader(project: Pat
 @pytest.mark.slow
 def test_a_template_without_the_supervisor_has_a_mirror_too(project: Path) -> None:
     template = '#!/bin/bash\n{% include "_environment.j2" %}\n'
-    template += "python3 -m hpc_dl.launch.worker {{ command | words }} &\nwait\n"
+    template += (
+        shlex.quote(sys.executable) + " -m hpc_dl.launch.worker {{ command | words }} &\nwait\n"
+    )
     create(project, {"own.j2": template, "train.py": "open('out', 'w').write('v1')"})
     submit("train.py", "--template", "own.j2")
     create(project, {"train.py": ""})
     variables = {"PATH": PATH, "HPC_DL_MONITOR": "0"}
-    subprocess.run(["bash", "run/job.sbatch"], env=variables, capture_output=True, timeout=240)
+    job = subprocess.run(
+        ["bash", "run/job.sbatch"], env=variables, capture_output=True, timeout=240
+    )
+    assert (project / "out").exists(), job
     assert (project / "out").read_text() == "v1"
 
 
