@@ -153,11 +153,12 @@ test:
 	@SUITE=basic $(PARTS) venv +lint smoke test-unit test-parallel
 	@echo 'make test has passed. `make test-system` adds Horovod, Slurm, GPUs and whole jobs.'
 
-# The tests on Slurm wait most of the time, so they run beside the builds.
+# The tests on Slurm wait most of the time, so they run beside the builds. The other parts with a +
+# run beside those whose ranks often wait for each other.
 test-system:
-	@SUITE=system $(PARTS) venv +test-cluster +simulator horovod mock-gpus test-unit test-scale \
-	    test-stateful test-parallel test-horovod test-jobs test-device test-cuda-quick \
-	    test-ecosystem test-external
+	@SUITE=system $(PARTS) venv +test-cluster +simulator horovod mock-gpus test-unit \
+	    +test-ecosystem test-scale test-stateful +test-device test-parallel +test-external \
+	    test-horovod test-jobs test-cuda-quick
 	@echo 'make test-system has passed.'
 
 # Beside lint, whose types are checked on the other core.
