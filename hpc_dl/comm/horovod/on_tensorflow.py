@@ -1,7 +1,7 @@
 """Binding to ``horovod.tensorflow``, which operates on copies of NumPy arrays."""
 
-from collections.abc import Callable
-from contextlib import nullcontext
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import lru_cache
 from typing import Any
 
@@ -70,16 +70,27 @@ class TensorFlowBinding:
     def join(self) -> int:
         # TensorFlow treats Horovod's op as a constant, so a second eager call would return the
         # cached result. A new graph forces it to run.
-        return int(tf.function(lambda: hvd.join(), autograph=False)())
+        with _outside_graphs():
+            return int(tf.function(lambda: hvd.join(), autograph=False)())
 
     def _run(
         self, operation: Callable[..., Any], options: Options, group: Any, *arrays: Array
     ) -> Any:
         kinds = tuple((x.ndim, x.dtype.name) for x in arrays)
         graph = self._graph(operation, options, group, kinds)
-        # While the script's function is traced, the call would become a part of its graph.
-        with nullcontext() if tf.executing_eagerly() else tf.init_scope():
+        with _outside_graphs():
             return graph(*(tf.convert_to_tensor(x) for x in arrays))
+
+
+@contextmanager
+def _outside_graphs() -> Iterator[None]:
+    """Run operations at once, instead of adding them to a graph that the script is building."""
+    if tf.executing_eagerly():
+        yield
+        return
+    # `init_scope` leaves a function that is being traced, but not a TensorFlow 1 graph.
+    with tf.init_scope(), tf.__internal__.eager_context.eager_mode():
+        yield
 
 
 def _graph(
