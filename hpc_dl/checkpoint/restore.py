@@ -261,15 +261,14 @@ def _verify(
         entry = store.entry(folder, text.encode())
         files = CheckpointFiles(folder, entry.manifest)
         mine.extend(assign_shards(files, ranks))
+        is_large = _is_large(entry.manifest, ranks)
         try:
-            store.verify(entry, mine, files if _is_large(entry.manifest, ranks) else None)
-        except CheckpointError as error:
-            if exists(folder / MANIFEST):
-                raise
-            raise StorageError(
-                f"{socket.gethostname()} does not see {folder}, although rank 0 does; check that "
-                "its file system is mounted on all nodes"
-            ) from error
+            store.verify(entry, mine, files if is_large else None)
+        except CheckpointError:
+            _check_visible(folder)
+            raise
+        if not mine and not is_large:  # In a small job, this rank reads the files nevertheless.
+            _check_visible(folder)
         found.append((entry, files))
 
     text = ranks.run_and_reduce(what, lambda: None, finish=read_manifest)
@@ -278,6 +277,15 @@ def _verify(
     if entry.manifest.size not in (1, ranks.size):
         _report_differences(what, entry.manifest, files, mine, ranks, may_differ)
     return entry, files
+
+
+def _check_visible(folder: Path) -> None:
+    """Raise `StorageError` if this node misses a whole checkpoint, which is then not corrupt."""
+    if not exists(folder / MANIFEST):
+        raise StorageError(
+            f"{socket.gethostname()} does not see {folder}, although rank 0 does; check that its "
+            "file system is mounted on all nodes"
+        )
 
 
 def _report_differences(

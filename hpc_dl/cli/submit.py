@@ -16,6 +16,7 @@ from hpc_dl.cli.checks.site import check_job
 from hpc_dl.cli.options import as_horovod_option
 from hpc_dl.cli.run_status import jobs_of, wait_for
 from hpc_dl.core.launcher_env import AS_HOROVOD, EXCLUDE_SLOW, real_path
+from hpc_dl.core.run_identity import CONTINUE_FROM
 from hpc_dl.errors import DataError, MissingComponentError, OptionError
 from hpc_dl.launch import resume_guard
 from hpc_dl.launch.slurm import jobs, record, snapshot
@@ -429,10 +430,15 @@ def _warn_edited(run: Path) -> str:
     Only the script knows where it will save, so this cannot be a refusal.
     """
     new = record.read(run)
+    variables = new.settings.get("environment") or {}
+    if os.environ.get(CONTINUE_FROM) or variables.get(CONTINUE_FROM):
+        return ""
     for earlier in record.runs(run.parent):
         with suppress(DataError, OptionError):  # Another run's record is no concern of this job.
             old = record.read(earlier)
             if earlier == run or (old.command, old.tasks) != (new.command, new.tasks):
+                continue
+            if (old.settings.get("environment") or {}) != variables:
                 continue
             outside = [
                 path

@@ -82,21 +82,26 @@ def test_a_model_without_input_is_broadcast_before_its_first_batch(steps):
 
 @pytest.mark.skipif(BACKEND != "tensorflow", reason="on torch, Keras builds the model itself")
 @pytest.mark.filterwarnings("ignore:.*unbuilt state:UserWarning")
-def test_a_layer_that_only_training_calls_is_built_and_broadcast():
+@pytest.mark.filterwarnings("ignore:Gradients do not exist:UserWarning")
+def test_layers_that_only_training_or_inference_calls_are_broadcast():
     class WithAuxiliaryHead(keras.Model):
         def __init__(self):
             super().__init__()
             self.dense, self.head = keras.layers.Dense(3), keras.layers.Dense(1)
             self.norm = keras.layers.BatchNormalization(synchronized=True)
+            self.projection = keras.layers.Dense(1)
 
         def call(self, x, training=False):
             if training:
                 self.add_loss(keras.ops.mean(self.head(x) ** 2))
+            else:
+                x = x + self.projection(x)
             return self.dense(self.norm(x, training=training))
 
     net = WithAuxiliaryHead()
     fit(net, keras.optimizers.SGD(0.1))
     assert net.head.built
+    assert net.projection.built
     assert equal_on_all_ranks(net.get_weights())
 
 

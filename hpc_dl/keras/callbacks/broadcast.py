@@ -169,10 +169,16 @@ def build_model(model: Any, data: Any) -> None:
         return keras.KerasTensor(spec.shape, spec.dtype.name) if known else None
 
     x, _, _ = keras.utils.unpack_x_y_sample_weight(data.element_spec)
-    if is_keras2(model):
-        tf.function(lambda inputs: model(inputs, training=True)).get_concrete_function(x)
-    else:
-        compute_output_spec(model, tf.nest.map_structure(symbolic, x), training=True)
+
+    def trace(training: bool) -> None:
+        if is_keras2(model):
+            tf.function(lambda inputs: model(inputs, training=training)).get_concrete_function(x)
+        else:
+            compute_output_spec(model, tf.nest.map_structure(symbolic, x), training=training)
+
+    trace(training=True)
+    if not is_built(model):  # Some layers may be called only in inference.
+        trace(training=False)
 
 
 def call_before_first_batch(model: Any, act: Callable[[Any], None]) -> None:

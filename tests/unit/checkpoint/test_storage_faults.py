@@ -240,7 +240,10 @@ def test_only_a_corrupt_checkpoint_is_skipped(tmp_path: Path, name: str) -> None
     assert restore(tmp_path) == 1
 
 
-def test_a_checkpoint_that_one_node_does_not_see_is_not_skipped(tmp_path: Path) -> None:
+@pytest.mark.parametrize("has_grown", [False, True])
+def test_a_checkpoint_that_one_node_does_not_see_is_not_skipped(
+    tmp_path: Path, has_grown: bool
+) -> None:
     blind = threading.local()
 
     class Unmounted(Unreadable):
@@ -252,14 +255,19 @@ def test_a_checkpoint_that_one_node_does_not_see_is_not_skipped(tmp_path: Path) 
         world.init_framework(comm)
         try:
             with Checkpointer(tmp_path, async_save=False) as checkpoint:
-                checkpoint.track(x=np.zeros(3)).save(1)
-                checkpoint.save(2)
+                checkpoint.track(x=np.zeros(3))
+                for step in () if has_grown else (1, 2):
+                    checkpoint.save(step)
                 blind.is_set = comm.rank == 1
                 with pytest.raises(CheckpointError, match=f"{newest.name} may be intact"):
                     checkpoint.restore()
         finally:
             world.shutdown()
 
+    if has_grown:  # Rank 1 then has no shard to verify.
+        with Checkpointer(tmp_path, async_save=False) as checkpoint:
+            checkpoint.track(x=np.zeros(3)).save(1)
+            checkpoint.save(2)
     newest = Store(tmp_path).folder(2, 2)
     with Unmounted(newest).mounted():
         run_threads(2, main)

@@ -286,6 +286,8 @@ def test_an_edit_that_may_continue_the_weights_of_another_run_is_named(
     assert "last.pt" not in hpc_dl("submit", "train.py").output
     (here / "config.yaml").write_text("lr: 0.01")
     assert "last.pt" not in hpc_dl("submit", "train.py", "other").output
+    for variable in ("LR=0.01", "HPC_DL_CONTINUE_FROM=runs/a"):
+        assert "last.pt" not in hpc_dl("submit", "train.py", f"--set=environment.{variable}").output
     output = hpc_dl("submit", "train.py").output
     assert ("last.pt" in output and "config.yaml" in output) == (place == "shared")
 
