@@ -151,7 +151,8 @@ def launches(
                 for group in chosen
             ]
         elif everything:
-            plan += [Launch(group, comm, size) for size in sizes for group in chosen]
+            able = [group for group in chosen if (comm, group.keras_backend) != ("horovod", "jax")]
+            plan += [Launch(group, comm, size) for size in sizes for group in able]
         else:
             on_it = [part for group in chosen if (part := of_horovod(group)).paths]
             several = [size for size in sizes if size > 1] or sizes

@@ -206,6 +206,8 @@ def _horovod(framework: str | None) -> Communicator:
             "Horovod cannot be loaded: --as-horovod or the script has put hpc_dl in its place. Use "
             "another communicator: HPC_DL_COMM=mpi"
         )
+    if framework == "jax":
+        raise OptionError("Horovod does not support JAX; use another communicator: HPC_DL_COMM=mpi")
     found = installed_horovod()
     if found is None or not found.frameworks:
         raise MissingComponentError(f"Horovod is not built here; {BUILD}")

@@ -279,6 +279,11 @@ def test_mpi4py_without_its_library(
         make("mpi")
 
 
+def test_horovod_refuses_jax_without_suggesting_a_build() -> None:
+    with pytest.raises(OptionError, match="HPC_DL_COMM=mpi"):
+        make("horovod", "jax")
+
+
 @pytest.mark.parametrize(
     ("found", "framework", "message"),
     [
