@@ -17,6 +17,7 @@ from keras_training import equal_on_all_ranks, furthest
 from tensorflow.python.ops import control_flow_util
 
 import hpc_dl.tensorflow
+from hpc_dl.errors import UnsupportedError
 from hpc_dl.keras import xla
 
 pytestmark = [
@@ -358,8 +359,12 @@ def test_collectives_in_custom_steps_run_without_xla_and_without_a_callback(capl
     net = dense(keras, kind=Custom)
     net.compile("sgd", jit_compile=True)
     assert equal_on_all_ranks(fit(net, [hvd.rank()]).get_weights())
+    if hvd.size() == 1:  # Keras compiles the steps itself.
+        with pytest.raises(UnsupportedError, match="jit_compile=False"):
+            net.evaluate(*data([0]), verbose=0)
+        return
     assert net.evaluate(*data([0]), verbose=0, return_dict=True)["ranks"] == hvd.size()
-    assert len(warnings(caplog)) == 2 * (hvd.size() > 1)
+    assert len(warnings(caplog)) == 2
 
 
 @slow
