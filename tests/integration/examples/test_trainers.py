@@ -12,7 +12,7 @@ HERE = Path(__file__).parent
 DISTILGPT2 = HERE.parents[2] / "examples" / "torch" / "distilgpt2.py"
 DIFFERENTIAL = HERE.parents[1] / "support" / "lightning_differential.py"
 TIMEOUT = 280
-ON_OTHER_STRATEGIES = ("metrics", "weighted sampler", "accumulation", "fine-tuning")
+ON_OTHER_STRATEGIES = ("metrics", "weighted sampler", "accumulation")
 WAYS = ("loop", "ddp", "trainer")
 
 
@@ -52,8 +52,9 @@ def test_lightning_resumes_at_every_step_and_behaves_like_ddp(said: Mapping[str,
     [
         (1, ["resume", "auto"]),
         (2, ["chain", "hpc_dl"]),
-        (2, ["chain", "ddp", *ON_OTHER_STRATEGIES]),
-        (2, ["chain", "topk", *ON_OTHER_STRATEGIES]),
+        (2, ["chain", "ddp", *ON_OTHER_STRATEGIES, "fine-tuning"]),
+        (2, ["chain", "topk", *ON_OTHER_STRATEGIES, "fine-tuning"]),
+        # Fine-tuning adds a parameter group, which a strategy refuses.
         (2, ["chain", "local_sgd", *ON_OTHER_STRATEGIES]),
         (2, ["ddp"]),
     ],
