@@ -39,12 +39,14 @@ def test_unequal_shares_learn_what_equal_ones_do(framework: str, tmp_path: Path)
     # keeps differences of rounding small.
     options = ("--framework", framework, "--epochs", 2, "--lr", 0.005)
     equal, balanced, steps = train_both("digits", options, tmp_path)
-    assert balanced.summary["test_loss"] == pytest.approx(equal.summary["test_loss"], rel=1e-5)
+    # In Keras, they switch one filter's ReLU or pooling in the sixth step, and grow from there.
+    rel = 1e-3 if framework == "keras" else 1e-5
+    assert balanced.summary["test_loss"] == pytest.approx(equal.summary["test_loss"], rel=rel)
     assert (steps[0], steps[-2]) == ((32, 32), (48, 16))
     assert [sum(step) for step in steps] == 2 * ([64] * 22 + [28])  # of 1437 images, one waits
     records = (read_metrics(run.folder / "metrics.jsonl") for run in (balanced, equal))
     for one, other in zip(*records, strict=True):
-        assert one["loss"] == pytest.approx(other["loss"], rel=1e-5)
+        assert one["loss"] == pytest.approx(other["loss"], rel=rel)
         assert one["lr"] == other["lr"]
 
 

@@ -109,7 +109,8 @@ def test_resnet50_images_travel_as_uint8(tiny: Runs) -> None:
         pytest.skip("only the simulator counts bytes")
     steps, tested = 2 * EPOCHS * STEPS - SAVED, 2 * EPOCHS * 8  # of both runs, on each rank
     pixels = (steps * BATCH + tested) * SIDE * SIDE * 3
-    assert pixels < batch_bytes(tiny.reports[0]) < 1.2 * pixels  # Labels and texts are small.
+    # The language job's texts are counted too. As float32, the images would be four times as big.
+    assert pixels < batch_bytes(tiny.reports[0]) < 1.5 * pixels
 
 
 @pytest.mark.slow  # It downloads 350 MB, and writes checkpoints of 1 GB.
