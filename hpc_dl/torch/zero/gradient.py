@@ -103,7 +103,8 @@ class ShardedGradient(torch.Tensor):
     # torch's operators swallow every TypeError, and so an UnsupportedError. `+=` would then fail
     # without a reason, and `==` would compare identities. The in-place forms fall back on these.
     __add__ = __radd__ = __sub__ = __rsub__ = __mul__ = __rmul__ = _refuse_operator
-    __truediv__ = __rtruediv__ = __pow__ = __matmul__ = __rmatmul__ = _refuse_operator
+    __truediv__ = __rtruediv__ = __pow__ = __rpow__ = _refuse_operator
+    __matmul__ = __rmatmul__ = _refuse_operator
     __eq__ = __ne__ = __lt__ = __le__ = __gt__ = __ge__ = _refuse_operator
     __hash__ = torch.Tensor.__hash__
 
