@@ -16,7 +16,7 @@ import pytest
 import simulator
 import simulator.build
 
-from hpc_dl.core import retries, stop_requests
+from hpc_dl.core import retries, run_identity, stop_requests
 
 IS_RANK = "HPC_DL_TEST_FAILURES" in os.environ  # set by run_parallel.py
 #: ``sim`` or ``gpu`` where the tests were asked to run on an accelerator.
@@ -120,8 +120,9 @@ def pytest_collection_finish() -> None:
 
 
 def pytest_runtest_teardown() -> None:
-    """Keep a signal that one test has left unanswered from stopping the next."""
+    """Keep a test's unanswered signal, or its permission to continue a run, from the next test."""
     stop_requests.unanswered.clear()
+    os.environ.pop(run_identity.CONTINUE_FROM, None)
 
 
 @pytest.fixture(scope="session")

@@ -138,9 +138,8 @@ def test_horovod_has_its_conformance_and_parity_on_some_size_and_all_on_request(
     assert {each.ranks for each in launches.requests} == {2, 3}
     launches.requests.clear()
     assert run_parallel.main([*words, "--all"]) == 0
-    assert len(launches.requests) == 3 * len(
-        run_parallel.groups(Path(HERE).parents[1] / "parallel")
-    )
+    groups = run_parallel.groups(Path(HERE).parents[1] / "parallel")
+    assert len(launches.requests) == 3 * sum(group.keras_backend != "jax" for group in groups)
 
 
 @pytest.mark.parametrize(("device", "count"), [("sim", 3), ("gpu", 4)])
