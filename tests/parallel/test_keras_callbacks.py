@@ -422,8 +422,9 @@ def test_metrics_are_combined_under_the_names_that_compile_gives_them():
         run_eagerly=True,
     )
     # Each rank finds one of its positives.
-    scores = np.eye(hvd.rank() + 1, 1)
-    data = scores, [np.ones_like(scores)] * 2
+    scores, labels = np.eye(hvd.size(), 1), np.zeros((hvd.size(), 1))
+    labels[: hvd.rank() + 1] = 1
+    data = scores, [labels] * 2
     callbacks = [hvd.callbacks.MetricAverageCallback()]
     logs = net.fit(*data, validation_data=data, verbose=0, callbacks=callbacks).history
     for name in ("a_recall", "b_recall", "b_weighted_recall"):
