@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 from launches import TIMEOUT, Launch, Start, command, lend_hosts
 
+from hpc_dl.comm.tcp.roster import CONNECTION_BROKEN
 from hpc_dl.testing.hosts import Hosts
 
 #: Counts steps on all ranks; tests put what they do into it.
@@ -83,7 +84,9 @@ if RANK == 2 and step[0] == 30: os.kill(os.getpid(), signal.SIGSTOP)"""
     ended = ends(done.out)
     assert [rank for rank, *_ in ended] == [0, 4, 5]
     assert len({tuple(rest) for _, *rest in ended}) == 1
-    assert re.search(r"2 ranks after step \d+: rank 1 was killed by signal 9", done.err)
+    # The launcher waits only a second for the exit code, which a busy machine may deliver later.
+    cause = f"was killed by signal 9|is lost: {CONNECTION_BROKEN}"
+    assert re.search(rf"2 ranks after step \d+: rank 1 ({cause})", done.err), done.err
     assert "rank 2 is lost: it sent no heartbeat" in done.err
     assert "[3] ValueError: no GPU here" in done.err
 
