@@ -13,7 +13,7 @@ import click
 
 from hpc_dl.cli.run_status import MIN_INTERVAL, find_run, is_launched, job_statuses, poll_intervals
 from hpc_dl.errors import LaunchError, OptionError
-from hpc_dl.launch.slurm.record import LOG, SUBMIT
+from hpc_dl.launch.slurm.record import LOG, is_task
 
 #: Bytes to read at once from the end of a log.
 _CHUNK = 1 << 16
@@ -53,7 +53,7 @@ def command(run: str | None, follow: bool, lines: int, task: int | None, raw: bo
     """
     folder = find_run(run)
     # `hpc-dl status` names a task by its directory and by its job ID.
-    if task is None and folder.name.isdecimal() and (folder.parent / SUBMIT).exists():
+    if task is None and is_task(folder):
         folder, task = folder.parent, int(folder.name)
     elif task is None and run and not Path(run).is_dir() and (named := _TASK.fullmatch(run)):
         task = int(named[1])

@@ -96,7 +96,7 @@ def read(run: Path) -> Record:
         values["jobs"], values["command"] = tuple(values["jobs"]), tuple(values["command"])
         return Record(**values | {"tasks": tuple(values["tasks"])})
     except FileNotFoundError:
-        if run.name.isdecimal() and (run.parent / SUBMIT).exists():
+        if is_task(run):
             raise OptionError(
                 f"{run} is a task of the sweep or array in {run.parent}; pass that directory, "
                 "which stands for all of its tasks"
@@ -131,6 +131,11 @@ def _events(path: Path) -> Iterator[HistoryEvent]:
         parts = line.split(" ", 3)
         if len(parts) == 4 and parts[0].isdigit() and parts[2].isdigit():
             yield HistoryEvent(float(parts[0]), parts[1], int(parts[2]), parts[3])
+
+
+def is_task(folder: Path) -> bool:
+    """Return whether a directory is that of one task of a sweep or array."""
+    return folder.name.isdecimal() and (folder.parent / SUBMIT).exists()
 
 
 def runs(folder: Path) -> list[Path]:
