@@ -47,7 +47,8 @@ def results(function, x):
 def check(function, x, **options):
     compiled = torch.compile(function, **{"backend": "aot_eager", "fullgraph": True, **options})
     # Inductor rounds differently, and the scaled sums multiply that by the number of ranks.
-    torch.testing.assert_close(results(compiled, x), results(function, x), rtol=1e-4, atol=1e-4)
+    tolerance = {"rtol": 1e-4, "atol": 1e-4} if options.get("backend") == "inductor" else {}
+    torch.testing.assert_close(results(compiled, x), results(function, x), **tolerance)
 
 
 def even_collectives(x):
