@@ -36,6 +36,14 @@ from hpc_dl.world import current, is_initialized
 log = logging.getLogger("hpc_dl.checkpoint")
 
 
+@runtime_checkable
+class WrapsOptimizer(Protocol):
+    """The gradient synchronizer of a ``DistributedOptimizer`` for torch."""
+
+    def wrapped_optimizers(self) -> tuple[Any, Any] | None:
+        """Return the result and the argument of ``DistributedOptimizer``, unless it was deleted."""
+
+
 class TrackedObjects:
     """Collects and loads the state of named objects."""
 
@@ -184,13 +192,13 @@ class TrackedObjects:
         tracked = [thing for thing in self.objects() if isinstance(thing, kind)]
         if not tracked:  # The script saves only weights, or its optimizers within another object.
             return
-        synchronizers: list[Any] = [x for x in current().optimizers if hasattr(x, "named")]
-        wrapped = [found for x in synchronizers if (found := x._optimizer()) is not None]
+        synchronizers = [x for x in current().optimizers if isinstance(x, WrapsOptimizer)]
+        pairs = [pair for x in synchronizers if (pair := x.wrapped_optimizers()) is not None]
         # Loading the optimizer from before wrapping does not restore the wrapped one.
-        given = {id(x._given) for x in wrapped}
+        given = {id(argument) for _, argument in pairs}
         covered = {id(p) for x in tracked if id(x) not in given for p in _parameters_of(x)}
         names = {id(p): name for name, p in reversed(list(self.named_parameters()))}
-        for optimizer in wrapped:
+        for optimizer, _ in pairs:
             for p in _parameters_of(optimizer):
                 if p.requires_grad and id(p) in names and id(p) not in covered:
                     self._has_reported_optimizer = True

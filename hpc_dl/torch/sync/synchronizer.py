@@ -289,6 +289,11 @@ class GradientSynchronizer:
         if self._saved:
             self.load_compression_state(self._saved)
 
+    def wrapped_optimizers(self) -> tuple[torch.optim.Optimizer, torch.optim.Optimizer] | None:
+        """Return the result and the argument of ``DistributedOptimizer``, unless it was deleted."""
+        optimizer: Any = self._optimizer()
+        return None if optimizer is None else (optimizer, optimizer._given)
+
     def _weights(self) -> Iterator[tuple[str, Array]]:
         self.wait_for_weights()
         return ((name, host_view(p.detach().cpu())) for name, p in self.named)
