@@ -6,6 +6,7 @@ import optimizer_guard
 import pytest
 import torch
 from torch import nn
+from torch.distributed.fsdp import MixedPrecisionPolicy
 
 import hpc_dl.torch as hvd
 from hpc_dl.compress import only
@@ -51,6 +52,25 @@ def test_it_trains_as_on_the_cpu(node_size, compression, device, counted):
     assert (state.traffic().bytes_sent > 0) == (hvd.size() > node_size)
     for p, q in zip(net.parameters(), whole.parameters(), strict=True):
         torch.testing.assert_close(p.to_local().cpu(), q.chunk(node_size)[hvd.rank() % node_size])
+
+
+@pytest.mark.parametrize(("node_size", "compression"), [(2, "none"), (1, "fp16")])
+@pytest.mark.parametrize(("passes", "reduce_dtype"), [(2, None), (1, torch.bfloat16)])
+def test_gradients_are_not_overwritten_during_their_reduction(
+    passes, reduce_dtype, node_size, compression, device
+):
+    """FSDP frees them once it has added them to earlier ones, or cast them to another dtype."""
+    policy, whole, net = only("*", compression, min_bytes=0), model(), model().to(device)
+    precision = MixedPrecisionPolicy(reduce_dtype=reduce_dtype)
+    mesh = hvd.node_mesh(node_size=node_size)
+    hvd.shard_in_node(net, policy, mesh=mesh, layers=[net[0], net[2]], mp_policy=precision)
+    data = torch.randn(passes, hvd.size(), 8, 5, generator=torch.Generator().manual_seed(0))
+    for x, on_device in zip(data, data.to(device), strict=True):
+        whole(x).square().mean().backward()
+        net(on_device[hvd.rank()]).square().mean().backward()
+    for p, q in zip(net.parameters(), whole.parameters(), strict=True):
+        expected = q.grad.chunk(node_size)[hvd.rank() % node_size]
+        torch.testing.assert_close(p.grad.to_local().cpu(), expected, rtol=0.02, atol=2e-3)
 
 
 @pytest.mark.slow

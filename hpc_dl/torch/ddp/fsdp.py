@@ -11,6 +11,7 @@ from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor
 
+from hpc_dl.comm.streams import keep_alive
 from hpc_dl.core.arrays import Parameter
 from hpc_dl.core.compiled_names import uncompiled_name
 from hpc_dl.errors import UnsupportedError
@@ -157,6 +158,9 @@ class _Hook:
         """The gradients accumulated while all-reduce was disabled."""
 
     def __call__(self, gradients: torch.Tensor) -> None:
+        # FSDP allocates them in its reduce-scatter stream, but calls this hook in another one. If
+        # it then casts or accumulates them, it frees them without waiting for this stream.
+        keep_alive(gradients)
         if not getattr(self._group.fsdp, "all_reduce_grads", True):
             self._kept = gradients + (0 if self._kept is None else self._kept)
             gradients.zero_()
