@@ -133,7 +133,10 @@ def distributed(stage, **options):
     ],
 )
 def test_tied_models_train_like_one_process(kind, schedule, device, caplog):
-    stage, alone = both(language_model(kind), schedule, device=device)
+    # The simulator lacks CUDA's histc of integers.
+    is_eager = kind == "mixtral" and device.type == "sim"
+    options = {"experts_implementation": "eager"} if is_eager else {}
+    stage, alone = both(language_model(kind, **options), schedule, device=device)
     torch.testing.assert_close(*train(stage, alone, sgd(stage), device))
     x = batch(3, device)
     with torch.no_grad():

@@ -11,6 +11,7 @@ with the weights, optimizer state, histories and files of a run that was never i
 start finds the training complete, and must give the same result again.
 """
 
+import gc
 import logging
 import os
 import signal
@@ -98,6 +99,8 @@ def scratch():
 def start(case, folder, batches=10**6, seed=0):
     """Run a case as a new process would; return the result of each fit, or None after a crash."""
     completed_fits.clear()
+    if KIND in TENSORFLOW:
+        gc.freeze()  # Freeing the graphs of earlier runs would take longer than the runs.
     keras.backend.clear_session(**({} if KIND == "keras2" else {"free_memory": False}))
     if seed is not None:
         keras.utils.set_random_seed(seed + hvd.rank())
@@ -152,6 +155,8 @@ def resumes_exactly(name):
         assert crashes > 1, crashes
         np.testing.assert_equal(found, expected)
         np.testing.assert_equal(start(case, folder / "resumed", 0), expected)
+        if name == "synchronized batch norm" and COMPILE_OPTIONS and hvd.rank() == 0:
+            assert "runs without XLA" in messages.pop()
         assert not messages, messages
     return crashes
 
