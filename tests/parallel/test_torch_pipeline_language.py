@@ -2,8 +2,10 @@
 
 import copy
 import logging
+import os
 
 import pytest
+import simulator
 import torch
 
 import hpc_dl.torch as hvd
@@ -44,6 +46,8 @@ def _no_fake_tensors(monkeypatch, request):
 
 def language_model(kind, **options):
     transformers = pytest.importorskip("transformers")
+    if kind == "mixtral" and os.environ.get(simulator.DEVICE) == "sim":
+        options["experts_implementation"] = "eager"  # It lacks CUDA's histc of integers.
     sizes = {"hidden_size": 16, "intermediate_size": 16, "num_attention_heads": 2}
     sizes |= {"num_key_value_heads": 2, "num_hidden_layers": 2 * hvd.size()}
     sizes |= {"vocab_size": VOCABULARY, "tie_word_embeddings": True, "initializer_range": 0.3}
@@ -133,10 +137,7 @@ def distributed(stage, **options):
     ],
 )
 def test_tied_models_train_like_one_process(kind, schedule, device, caplog):
-    # The simulator lacks CUDA's histc of integers.
-    is_eager = kind == "mixtral" and device.type == "sim"
-    options = {"experts_implementation": "eager"} if is_eager else {}
-    stage, alone = both(language_model(kind, **options), schedule, device=device)
+    stage, alone = both(language_model(kind), schedule, device=device)
     torch.testing.assert_close(*train(stage, alone, sgd(stage), device))
     x = batch(3, device)
     with torch.no_grad():
