@@ -212,6 +212,7 @@ class BaseCommunicator(ABC):
 
     def allgather_async(self, x: Array) -> Work:
         """Start an ``allgather``, and return a handle whose ``wait`` returns the result."""
+        x = self._readable(x, "allgather")  # `_start` must keep the contiguous copy alive.
         return self._start(self._allgather_call(x), x)
 
     def _allgather_call(self, x: Array) -> Callable[[], list[Array]]:
@@ -250,7 +251,8 @@ class BaseCommunicator(ABC):
 
     def alltoall_async(self, parts: list[Array]) -> Work:
         """Start an ``alltoall``, and return a handle whose ``wait`` returns the result."""
-        return self._start(self._alltoall_call(parts), parts[0])
+        parts = [self._readable(part, "alltoall") for part in parts]
+        return self._start(self._alltoall_call(parts), *parts)
 
     def _alltoall_call(self, parts: list[Array]) -> Callable[[], list[Array]]:
         if len(parts) != self.size:
@@ -299,6 +301,7 @@ class BaseCommunicator(ABC):
 
     def reduce_scatter_async(self, x: Array, op: Op = Op.SUM, scale: float = 1.0) -> Work:
         """Start a ``reduce_scatter``, and return a handle whose ``wait`` returns the result."""
+        x = self._readable(x, "reduce_scatter")
         return self._start(self._reduce_scatter_call(x, op, scale), x)
 
     def _reduce_scatter_call(self, x: Array, op: Op, scale: float) -> Callable[[], Array]:
@@ -380,12 +383,12 @@ class BaseCommunicator(ABC):
         work: Work = self._queue.launch(call, device)
         return work
 
-    def _start(self, call: Callable[[], Any], x: Any) -> Work:
+    def _start(self, call: Callable[[], Any], x: Any, *others: Any) -> Work:
         """Start a collective on ``x``: device collectives never go to the communication thread."""
         if self.has_device_streams and is_device_tensor(x):
 
             def in_side_stream() -> Any:
-                keep_alive(x)
+                keep_alive(x, *others)
                 return call()
 
             return self.launch(in_side_stream, x.device)

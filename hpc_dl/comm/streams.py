@@ -76,13 +76,16 @@ def submit_on_device(comm: Communicator, call: Callable[[], Any], device: Any = 
     return work
 
 
-def keep_alive(x: Any) -> None:
-    """Keep a script's tensor from being reused until the current stream is done with it.
+def keep_alive(*tensors: Any) -> None:
+    """Keep the memory of tensors from being reused until the current stream is done with it.
 
-    The script may drop the handle of an asynchronous call, and with it the last reference.
+    A script may drop a model, or the handle of an asynchronous call, and with it the last
+    reference. The tensors are all on the host, or all on the same device.
     """
-    if is_device_tensor(x) and has_streams(x.device):
-        x.record_stream(gpu_module(x.device).current_stream(x.device))
+    if tensors and is_device_tensor(tensors[0]) and has_streams(device := tensors[0].device):
+        stream = gpu_module(device).current_stream(device)
+        for x in tensors:
+            x.record_stream(stream)
 
 
 def _as_caller(call: Callable[[], Any], module: Any, device: Any) -> Callable[[], Any]:

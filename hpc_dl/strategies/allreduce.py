@@ -129,6 +129,10 @@ class AllReduceRunner(StrategyRunner):
             self._reduced, self._is_reducing = self._average.result(bool(self._delayed)), False
         return self._reduced
 
+    def wait(self) -> None:
+        """Wait for the delayed all-reduce of the last step, if there is one."""
+        self._result()
+
     def drop_residuals(self) -> None:
         """Discard the gradients that compression has not sent yet."""
         self._average.drop_residuals()

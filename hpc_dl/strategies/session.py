@@ -561,6 +561,8 @@ class StrategySession:
         """Drop the runner and its round, so that the next step starts from a loaded state."""
         if isinstance(self._runner, GlobalModelRunner):
             self._runner.drop_residuals()  # This waits for a fragment in transit.
+        elif isinstance(self._runner, AllReduceRunner):
+            self._runner.wait()  # Its buffers are about to be freed.
         self._past, self._runner, self._device_model = self.traffic(), None, None
         self._loaded, self._loaded_global, self._has_new_rank_state = {}, {}, False
         self.finished, self._earlier_steps = True, 0

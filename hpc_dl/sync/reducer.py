@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from hpc_dl.comm import Communicator, Op, Work
-from hpc_dl.comm.streams import disturbs_capture, has_device_streams, submit_on_device
+from hpc_dl.comm.streams import disturbs_capture, has_device_streams, keep_alive, submit_on_device
 from hpc_dl.compress import Policy, Scheme
 from hpc_dl.compress.policy import WireFormat
 from hpc_dl.core.arrays import BucketLayout, Parameter, is_device_tensor, plan
@@ -269,6 +269,7 @@ class Reducer:
 
     def _combine(self, bucket: int) -> None:
         buffer, compression = self.buffers[bucket], self._compression_of(bucket)
+        keep_alive(buffer)  # After an error in backward, nothing waits for the reduction.
         if compression is not None:
             self._bytes += compression.run(bucket, buffer)
         else:

@@ -458,7 +458,7 @@ class ElasticCommunicator(MailboxCommunicator, Elastic):
         return self.complete(lambda: call(parts))
 
     def alltoall_async(self, parts: list[Array]) -> Work:
-        return self._start(lambda: self.alltoall(parts), parts[0])
+        return self._start(lambda: self.alltoall(parts), *parts)
 
     def reduce_scatter(self, x: Array, op: Op = Op.SUM, scale: float = 1.0) -> Array:
         call = super().reduce_scatter

@@ -1,6 +1,7 @@
 """The operations of ``Memory`` on an accelerator, and the streams in which exchanges run."""
 
 import functools
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -121,6 +122,18 @@ class ResidentMemory(DeviceMemory):
     """Device memory for stream-ordered communicators: exchanges run in the current stream."""
 
     _last_stream: Any = None
+
+    def __init__(self, device: torch.device):
+        super().__init__(device)
+        self._first_stream: Any = None
+        if device.type != "cpu":
+            self._first_stream = self._functions.current_stream(device)
+
+    def __del__(self) -> None:
+        # The exchange's state is freed with this object. After an error in backward, nothing has
+        # waited for its last use, so the stream that allocated it could reuse its memory too early.
+        if self._last_stream is not None and not sys.is_finalizing():
+            self._first_stream.wait_stream(self._last_stream)
 
     def record_event(self) -> None:
         """Do nothing: the caller orders the current stream after the gradients."""

@@ -219,8 +219,9 @@ class ShardedOptimizer(torch.optim.Optimizer):
     def gather_during_forward(self, model: torch.nn.Module) -> None:
         """Overlap the all-gather of updated weights with the next forward pass of ``model``.
 
-        Each module waits for its own weights when it is called, and ``model.state_dict()`` waits
-        for all of them. Call ``wait()`` before anything else reads or changes weights after a step.
+        Each module waits for its own weights when it is called. ``model.state_dict()`` and
+        ``model.load_state_dict()`` wait for all of them. Call ``wait()`` before anything else reads
+        or changes weights after a step.
         """
         if self._forward is None:
             self._forward = ForwardWaits(self._sharded.weights)

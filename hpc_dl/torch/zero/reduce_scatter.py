@@ -18,6 +18,7 @@ import torch
 
 from hpc_dl.comm import Op
 from hpc_dl.comm.sharded_buffers import Buffer, HostShards
+from hpc_dl.comm.streams import keep_alive
 from hpc_dl.core.arrays import host_view, is_host_device
 from hpc_dl.sync.chunks import filled
 from hpc_dl.sync.reducer import BUCKET_BYTES, DEVICE_BUCKET_BYTES
@@ -223,6 +224,8 @@ class DeviceExchange:
     def reduce(self, number: int, added: Collection[torch.Tensor]) -> None:
         """Reduce a bucket, and keep this rank's shards; see ``BucketExchange``."""
         bucket, buffers = self._buckets[number], self._buffers[number]
+        # After an error in backward, nothing waits for the reduction.
+        keep_alive(buffers.flat, *buffers.results)
         if bucket.is_scattered:
             self._comm.reduce_scatter_into(buffers.total, buffers.flat, Op.SUM, self._after)
         else:

@@ -351,6 +351,7 @@ class ForwardWaits:
             self._own[path] = self._weights.buffers_of(module.parameters(recurse=False))
             module.register_forward_pre_hook(lambda m, _, path=path: self._before(path, m.training))
         model.register_state_dict_pre_hook(lambda *_: self._weights.wait())
+        model.register_load_state_dict_pre_hook(lambda *_: self._weights.wait())
 
     def _before(self, path: str, trains: bool) -> None:
         if "." not in path:  # the model itself
