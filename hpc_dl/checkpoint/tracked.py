@@ -41,7 +41,7 @@ class WrapsOptimizer(Protocol):
     """The gradient synchronizer of a ``DistributedOptimizer`` for torch."""
 
     def wrapped_optimizers(self) -> tuple[Any, Any] | None:
-        """Return the result and the argument of ``DistributedOptimizer``, unless it was deleted."""
+        """Return the wrapped optimizer and the original, or None if the former was deleted."""
 
 
 class TrackedObjects:

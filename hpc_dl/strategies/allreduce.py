@@ -130,7 +130,7 @@ class AllReduceRunner(StrategyRunner):
         return self._reduced
 
     def wait(self) -> None:
-        """Wait for the delayed all-reduce of the last step, if there is one."""
+        """Complete the delayed all-reduce of the last step, if there is one. Collective."""
         self._result()
 
     def drop_residuals(self) -> None:

@@ -113,16 +113,20 @@ def test_an_earlier_state_may_be_loaded_during_a_delayed_allreduce(
 @pytest.mark.parametrize("call", ["allgather", "reduce_scatter", "alltoall"])
 def test_the_handle_of_a_collective_on_strided_tensors_may_be_dropped(call, device):
     hvd.init()
+    if not current().comm.has_device_streams:
+        pytest.skip("this communicator takes only host arrays")
     parts = [torch.ones(64, 64, device=device).t() for _ in range(hvd.size())]
     getattr(current().comm, f"{call}_async")(parts if call == "alltoall" else parts[0])
     del parts
     allocate(device)
 
 
-def test_weights_may_be_loaded_during_their_all_gather(device):
+@pytest.mark.parametrize("path", ["", "3"])
+def test_weights_may_be_loaded_during_their_all_gather(path, device):
     hvd.init()
     net = wide_model(device)
-    initial = {name: x.clone() for name, x in net.state_dict().items()}
+    module = net.get_submodule(path)
+    initial = {name: x.clone() for name, x in module.state_dict().items()}
     optimizer = torch.optim.SGD(net.parameters(), lr=0.1)
     optimizer = hvd.DistributedOptimizer(
         optimizer, net.named_parameters(), guard=False, shard="optimizer"
@@ -132,6 +136,6 @@ def test_weights_may_be_loaded_during_their_all_gather(device):
         optimizer.zero_grad()
         net(torch.ones(2, 1024, device=device)).square().mean().backward()
         optimizer.step()
-    net.load_state_dict(initial)
-    for name, x in net.state_dict().items():
+    module.load_state_dict(initial)
+    for name, x in module.state_dict().items():
         assert torch.equal(x.cpu(), initial[name].cpu()), name

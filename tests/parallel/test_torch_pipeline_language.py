@@ -47,7 +47,8 @@ def _no_fake_tensors(monkeypatch, request):
 def language_model(kind, **options):
     transformers = pytest.importorskip("transformers")
     if kind == "mixtral" and os.environ.get(simulator.DEVICE) == "sim":
-        options["experts_implementation"] = "eager"  # It lacks CUDA's histc of integers.
+        # The simulator lacks CUDA's histc of integers.
+        options["experts_implementation"] = "eager"
     sizes = {"hidden_size": 16, "intermediate_size": 16, "num_attention_heads": 2}
     sizes |= {"num_key_value_heads": 2, "num_hidden_layers": 2 * hvd.size()}
     sizes |= {"vocab_size": VOCABULARY, "tie_word_embeddings": True, "initializer_range": 0.3}

@@ -16,7 +16,7 @@ from hpc_dl.compress.device.codecs import make_residual
 from hpc_dl.compress.numerics import INFINITE_FROM
 from hpc_dl.compress.residual import Residual
 from hpc_dl.core.arrays import host_view, is_device_tensor, torch_view
-from hpc_dl.core.arrays.gpus import gpu_module
+from hpc_dl.core.arrays.gpus import gpu_module, is_capturing
 from hpc_dl.errors import UnsupportedError
 from hpc_dl.sync.exchange.base import Memory
 
@@ -132,7 +132,8 @@ class ResidentMemory(DeviceMemory):
     def __del__(self) -> None:
         # The exchange's state is freed with this object. After an error in backward, nothing has
         # waited for its last use, so the stream that allocated it could reuse its memory too early.
-        if self._last_stream is not None and not sys.is_finalizing():
+        # A CUDA graph capture begins with a synchronization, and must not wait for other streams.
+        if self._last_stream is not None and not sys.is_finalizing() and not is_capturing():
             self._first_stream.wait_stream(self._last_stream)
 
     def record_event(self) -> None:

@@ -158,8 +158,8 @@ class _Hook:
         """The gradients accumulated while all-reduce was disabled."""
 
     def __call__(self, gradients: torch.Tensor) -> None:
-        # FSDP allocates them in its reduce-scatter stream, but calls this hook in another one. If
-        # it then casts or accumulates them, it frees them without waiting for this stream.
+        # FSDP allocates the gradients in its reduce-scatter stream, but calls this hook in another
+        # one. If it then casts or accumulates them, it frees them without waiting for this stream.
         keep_alive(gradients)
         if not getattr(self._group.fsdp, "all_reduce_grads", True):
             self._kept = gradients + (0 if self._kept is None else self._kept)

@@ -290,7 +290,7 @@ class GradientSynchronizer:
             self.load_compression_state(self._saved)
 
     def wrapped_optimizers(self) -> tuple[torch.optim.Optimizer, torch.optim.Optimizer] | None:
-        """Return the result and the argument of ``DistributedOptimizer``, unless it was deleted."""
+        """Return the wrapped optimizer and the original, or None if the former was deleted."""
         optimizer: Any = self._optimizer()
         return None if optimizer is None else (optimizer, optimizer._given)
 
@@ -872,6 +872,8 @@ class GradientSynchronizer:
         If a membership change has invalidated the process set, the hooks are removed for good, and
         the script must create a new set and optimizer.
         """
+        if self.sharded is not None:
+            self.sharded.weights.discard_gathers()
         if self.options.process_set.process_set_id is None:
             while self._hooks:
                 self._hooks.pop().remove()

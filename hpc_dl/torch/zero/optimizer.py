@@ -219,8 +219,8 @@ class ShardedOptimizer(torch.optim.Optimizer):
     def gather_during_forward(self, model: torch.nn.Module) -> None:
         """Overlap the all-gather of updated weights with the next forward pass of ``model``.
 
-        Each module waits for its own weights when it is called. ``model.state_dict()`` and
-        ``model.load_state_dict()`` wait for all of them. Call ``wait()`` before anything else reads
+        Each module waits for its own weights when it is called. Its ``state_dict()`` and
+        ``load_state_dict()`` wait for all of them. Call ``wait()`` before anything else reads
         or changes weights after a step.
         """
         if self._forward is None:

@@ -5,6 +5,7 @@ With ``gather_during_forward``, the all-gathers overlap with the next forward pa
 
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from itertools import groupby
 from typing import Any
@@ -12,6 +13,7 @@ from typing import Any
 import torch
 
 from hpc_dl.comm import Communicator, Work
+from hpc_dl.comm.mailbox import PeerFailedError
 from hpc_dl.comm.sharded_buffers import (
     AllReduceShards,
     Buffer,
@@ -326,6 +328,13 @@ class Weights:
                 for number in [n for n in pending if numbers is None or n in numbers]:
                     pending.pop(number).wait()
 
+    def discard_gathers(self) -> None:
+        """Wait for the all-gathers of the last step, which a rank failure may have interrupted."""
+        started, self._started, self._unawaited = self._started, {}, {}
+        for work in started.values():
+            with suppress(PeerFailedError):  # The caller is about to restore the weights.
+                work.wait()
+
 
 class ForwardWaits:
     """Makes each module wait for the all-gather of its weights before its forward pass.
@@ -350,8 +359,8 @@ class ForwardWaits:
         for path, module in model.named_modules(prefix=str(len(self._own))):
             self._own[path] = self._weights.buffers_of(module.parameters(recurse=False))
             module.register_forward_pre_hook(lambda m, _, path=path: self._before(path, m.training))
-        model.register_state_dict_pre_hook(lambda *_: self._weights.wait())
-        model.register_load_state_dict_pre_hook(lambda *_: self._weights.wait())
+            module.register_state_dict_pre_hook(lambda *_: self._weights.wait())
+            module.register_load_state_dict_pre_hook(lambda *_: self._weights.wait())
 
     def _before(self, path: str, trains: bool) -> None:
         if "." not in path:  # the model itself

@@ -7,6 +7,7 @@ import subprocess
 import sys
 import threading
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -135,6 +136,41 @@ def test_a_rank_is_lost_at_any_point_of_a_loop() -> None:
     assert undisturbed.reached > 50
     for last in range(1, undisturbed.reached + 1, EVERY):
         for weights in KillingJob(4, main, last % 4, last).run().values():
+            torch.testing.assert_close(weights, expected, msg=f"point {last}")
+
+
+@pytest.mark.parametrize("rolls_back", [False, True])
+def test_a_rank_is_lost_while_weights_are_gathered_during_forward(
+    rolls_back: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("hpc_dl.sync.zero.partition.BUFFER_BYTES", 16)
+
+    def main(comm: Any, member: Member) -> torch.Tensor:
+        model = copy.deepcopy(SMALL)
+        optimizer = torch.optim.SGD(model.parameters(), 0.1, momentum=0.9)
+        optimizer = hvd.DistributedOptimizer(optimizer, shard="optimizer")
+        optimizer.gather_during_forward(model)
+
+        def fit(state: Any) -> None:
+            while state.step < 3:
+                optimizer.zero_grad()
+                model(torch.full((2, 4), float(state.step))).square().mean().backward()
+                optimizer.step()
+                state.step += 1
+                if rolls_back and state.step == 2:
+                    state.commit()
+            optimizer.wait()
+
+        if rolls_back:
+            hvd.elastic.run(fit)(hvd.elastic.TorchState(model, optimizer, step=0))
+        else:
+            fit(SimpleNamespace(step=0))
+        return torch.cat([p.detach().reshape(-1) for p in model.parameters()])
+
+    undisturbed = KillingJob(3, main, 1)
+    expected = undisturbed.run()[0]
+    for last in range(undisturbed.reached // 3, undisturbed.reached, 7):
+        for weights in KillingJob(3, main, last % 3, last).run().values():
             torch.testing.assert_close(weights, expected, msg=f"point {last}")
 
 
