@@ -254,7 +254,8 @@ def test_scripts_and_hooks_see_no_values_of_other_stages(caplog):
     with caplog.at_level(logging.WARNING, "hpc_dl"):
         stage.step(batch(0))
     assert all(type(x) is torch.Tensor and x.isfinite().all() for x in seen if torch.is_tensor(x))
-    assert ("a forward hook runs only in the stage" in caplog.text) == (hvd.rank() > 0)
+    computes_the_loss = hvd.rank() == hvd.size() - 1
+    assert ("a forward hook runs only in the stage" in caplog.text) == computes_the_loss
     absent = stage.module.transformer.h[-1 if hvd.rank() == 0 else 0].ln_1.weight
     torch.nn.init.ones_(absent.data[:4])
     for read in (absent.sum, absent.tolist, absent.numpy, lambda: torch.ones(16) + absent):
