@@ -101,7 +101,7 @@ def test_layers_that_only_training_or_inference_calls_are_broadcast():
     net = WithAuxiliaryHead()
     fit(net, keras.optimizers.SGD(0.1))
     assert net.head.built
-    assert net.projection.built
+    assert net.projection.built or hvd.size() == 1  # A single rank has nothing to broadcast.
     assert equal_on_all_ranks(net.get_weights())
 
 

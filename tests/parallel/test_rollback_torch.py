@@ -64,7 +64,9 @@ class Training:
             for module in (self.model[0], self.model):
                 fully_shard(module, mesh=init_device_mesh("cpu", (hvd.size(),)))
         elif how == "pipeline":
-            self.model = hvd.pipeline(network, microbatches=2, example_inputs=torch.ones(2, 6))
+            # By default the split depends on measured times, so two runs could differ.
+            split = ["2"] if hvd.size() > 1 else None
+            self.model = hvd.pipeline(network, split, 2, example_inputs=torch.ones(2, 6))
         self.optimizer = torch.optim.AdamW(self.model.parameters(), 0.01)
         if "=" in how:
             options = dict([how.split("=", 1)])
