@@ -89,7 +89,8 @@ def broadcast_model(
     _check_passes(optimizers)
     try:
         variables = [v for v in global_variables(model, optimizers) if not stays(v)]
-        adopt_names(variables, optimizers, root_rank, is_keras2(model))
+        named = [*variables, *_sharded_slots(optimizers)]
+        adopt_names(named, optimizers, root_rank, is_keras2(model))
         broadcast_variables(variables, root_rank, layers_follow=True)
     except MismatchError as error:
         if others:
@@ -161,6 +162,14 @@ def _check_sharded(optimizers: Sequence[Any]) -> None:
             "with shard='optimizer' no rank has the full state to broadcast: load the same model "
             "on all ranks, or let a Checkpointer restore it"
         )
+
+
+def _sharded_slots(optimizers: Sequence[Any]) -> list[Any]:
+    """Return the slots whose values are not broadcast, but whose shards are saved by name."""
+    sharded = (x for x in optimizers if hasattr(x, "sharded_variables"))
+    return [
+        slot.variable for x in sharded for slot in x.sharded_variables() if not slot.is_everywhere
+    ]
 
 
 def global_variables(model: Any, optimizers: Sequence[Any]) -> list[Any]:

@@ -8,6 +8,7 @@ from same_training import assert_same_training, runs_repeat
 import hpc_dl.keras as hvd
 from hpc_dl.checkpoint import Checkpointer
 from hpc_dl.checkpoint.coordination import RanksOverMessages
+from hpc_dl.checkpoint.parts.on_keras import part_of
 from hpc_dl.checkpoint.restore import restore
 from hpc_dl.checkpoint.store import Store
 from hpc_dl.checkpoint.tracked import TrackedObjects
@@ -75,6 +76,47 @@ def test_goes_on_as_if_it_had_not_ended(folder, monkeypatch, device):
     start, resumed = train(folder / "divided", EPOCHS)
     assert start == 2 * STEPS
     assert_same_training(resumed, straight)
+
+
+@pytest.mark.parametrize("shard", [None, pytest.param("optimizer", marks=not_on_jax)])
+@pytest.mark.parametrize("optimizer_is", ["unbuilt", "built", "scaling"])
+def test_ranks_may_have_numbered_their_objects_differently(folder, optimizer_is, shard):
+    """Keras numbers names per process, so they differ if one rank has created more objects."""
+
+    def create():
+        net = keras.Sequential([keras.Input((2,)), *(keras.layers.Dense(2) for _ in range(3))])
+        optimizer = keras.optimizers.SGD(0.05, momentum=0.9)
+        if optimizer_is == "scaling":
+            optimizer = keras.optimizers.LossScaleOptimizer(optimizer)
+        return net, optimizer
+
+    both = create(), create()
+    net, optimizer = both[0 if hvd.rank() == 0 else 1]
+    net.compile(hvd.DistributedOptimizer(optimizer, shard=shard), "mse")
+    if optimizer_is == "built":
+        net.optimizer.build(net.trainable_variables)
+    hvd.broadcast_global_variables(0, net)
+    x = np.random.default_rng(hvd.rank()).normal(size=(BATCH, 2)).astype(np.float32)
+    net.train_on_batch(x, x)
+    with Checkpointer(folder).track(model=net) as checkpoint:
+        checkpoint.save(1)
+        net.train_on_batch(x, x)
+        expected = [w.copy() for w in net.get_weights()]
+        assert checkpoint.restore() == 1
+    net.train_on_batch(x, x)
+    assert_same_training(net.get_weights(), expected)
+
+
+def test_numbered_paths_of_earlier_releases_are_matched_in_any_order():
+    hvd.init()
+    variables = [keras.Variable(np.zeros(2, np.float32), name=name) for name in ("a", "b")]
+    optimizer = keras.optimizers.SGD(momentum=0.9, name="sgd_1")
+    optimizer.build(variables)
+    *others, first, second = optimizer.variables
+    saved = {v.path: v.numpy() for v in others}
+    saved |= {second.path: np.full(2, 2, np.float32), first.path: np.full(2, 1, np.float32)}
+    part_of("optimizer", optimizer).load(saved)
+    assert (first.numpy()[0], second.numpy()[0]) == (1, 2)
 
 
 @pytest.mark.parametrize("shard", [None, pytest.param("optimizer", marks=not_on_jax)])

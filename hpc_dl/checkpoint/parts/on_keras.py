@@ -191,7 +191,8 @@ class Optimizer(LibraryPart):
         )
 
     def _on_all_ranks(self) -> dict[str, Any]:
-        return by_path([slot for slot in self.thing.sharded_variables() if slot.is_everywhere])
+        slots = [slot for slot in self.thing.sharded_variables() if slot.is_everywhere]
+        return _slots_by_path(self.thing, slots)
 
     def load(self, state: Mapping[str, Any]) -> None:
         """Assign the saved variables, building the optimizer first if necessary.
@@ -220,8 +221,11 @@ class Optimizer(LibraryPart):
         saved = {k: v[PART] if isinstance(v, dict) else v for k, v in state.items()}
         if isinstance(self.thing, ShardedOptimizer):
             variables = list(self.thing.sharded_variables())
+        own = by_path(variables)  # Releases before 0.3.0 saved the numbered paths.
+        if own.keys() != saved.keys():
+            own = _slots_by_path(self.thing, variables)
         try:
-            assign(self.name, saved, by_path(variables))
+            assign(self.name, saved, own)
         except CheckpointError as error:
             raise CheckpointError(
                 f"{error}. If the script changes the trainable layers or calls compile() again, "
@@ -540,17 +544,31 @@ def _members(name: str, value: Any) -> list[tuple[str, Any]]:
 def optimizer_state(optimizer: Any) -> dict[str, Any]:
     """Return this rank's variables or shards of an optimizer, by path."""
     if not isinstance(optimizer, ShardedOptimizer):
-        variables = by_path(keras_api.optimizer_variables(optimizer))
+        variables = _slots_by_path(optimizer, keras_api.optimizer_variables(optimizer))
         return own_parts(keras_api.optimizer_name(optimizer), variables)
-    parts = {path: slot.own() for path, slot in by_path(optimizer.sharded_variables()).items()}
+    slots = _slots_by_path(optimizer, optimizer.sharded_variables())
+    parts = {path: slot.own() for path, slot in slots.items()}
     return {path: {} if part is None else {PART: part} for path, part in parts.items()}
 
 
-def by_path(variables: Sequence[Any]) -> dict[str, Any]:
+def _slots_by_path(optimizer: Any, variables: Sequence[Any]) -> dict[str, Any]:
+    """Return an optimizer's variables by path, such as ``adam/iteration`` for ``adam_2/iteration``.
+
+    Keras 3 numbers optimizers per process, and a broadcast renames only the variables that exist.
+    If the paths differed between ranks, a checkpoint would hold each variable once for every name.
+    """
+    if keras_api.is_keras2(optimizer):
+        return by_path(variables)
+    return by_path(variables, lambda v: re.sub(r"_\d+(?=/)", "", keras_api.variable_path(v)))
+
+
+def by_path(
+    variables: Sequence[Any], path_of: Callable[[Any], str] = keras_api.variable_path
+) -> dict[str, Any]:
     """Return variables by path, in their order; a repeated path gets a number."""
     found: dict[str, Any] = {}
     for variable in variables:
-        path = name = keras_api.variable_path(variable)
+        path = name = path_of(variable)
         number = 1
         while path in found:
             number += 1
