@@ -291,7 +291,11 @@ def _compiled_step(model: Any, name: str) -> Step | None:
     """Return the step that replaces a model's own, or None if Keras can compile that itself."""
     if not model.jit_compile or model.run_eagerly or not is_initialized():
         return None
-    if global_process_set.is_single() or model.distribute_strategy.num_replicas_in_sync > 1:
+    if model.distribute_strategy.num_replicas_in_sync > 1:
+        return None
+    # A strategy takes its steps in Python, even on a single rank.
+    has_strategy = any(wrapper.strategy_steps is not None for wrapper in distributions_of(model))
+    if global_process_set.is_single() and not has_strategy:
         return None
     return CompiledStep(model, name)
 
