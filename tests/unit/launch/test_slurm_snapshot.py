@@ -800,7 +800,8 @@ def test_the_mirror_is_built_through_a_brief_fault(
         return read(path)
 
     monkeypatch.setattr(mirror, "read", read_or_fail)
-    monkeypatch.setattr("time.sleep", lambda seconds: None)
+    # Replacing time.sleep itself would also affect the threads that earlier tests have started.
+    monkeypatch.setattr(mirror, "time", Mock())
     run = project / "run"
     keeper = mirror_keeper.prepare(str(run), str(run / snapshot.FOLDER))
     assert (faults, Path(f"{keeper.mirror.top}{project}/train.py").read_text()) == ([], "v1")
