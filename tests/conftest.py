@@ -1,11 +1,13 @@
 """For all tests: signals act as in a program that a person starts, and ranks share the cores."""
 
+import faulthandler
 import functools
 import gc
 import os
 import re
 import signal
 import sys
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from pathlib import Path
@@ -57,11 +59,41 @@ FIRST = (
     *("test_launch_failure", "test_docs", "test_examples_torch", "test_partition"),
     *("test_launch_readers", "test_launch_signals", "test_lost_node", "test_mismatch"),
 )
+#: The descriptor of the standard error that pytest does not capture.
+STDERR = pytest.StashKey[int]()
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    config.stash[STDERR] = os.dup(2)
     config.addinivalue_line("markers", "accelerator: uses the fixture on_accelerator")
     config.addinivalue_line("markers", "unmodified_torch: starts programs without quick_start")
+
+
+def pytest_timeout_set_timer(item: Any, settings: Any) -> bool | None:
+    """Report a timeout on the standard error in a process that has no terminal of its own.
+
+    The report of pytest-timeout is lost in a worker of xdist. In a rank without a terminal reporter
+    it raises an exception, and the rank keeps running.
+    """
+    config = item.config
+    if config.pluginmanager.has_plugin("terminalreporter") and not hasattr(config, "workerinput"):
+        return None
+
+    def end() -> None:
+        stderr = config.stash[STDERR]
+        os.write(stderr, f"\n{item.nodeid} has timed out after {settings.timeout:g} s\n".encode())
+        faulthandler.dump_traceback(stderr)
+        os._exit(1)
+
+    def cancel() -> None:
+        timer.cancel()
+        timer.join()
+
+    timer = threading.Timer(settings.timeout, end)
+    timer.name = f"pytest_timeout {item.nodeid}"
+    item.cancel_timeout = cancel
+    timer.start()
+    return True
 
 
 @pytest.hookimpl(wrapper=True)

@@ -4,16 +4,19 @@
 """
 
 import os
+import signal
 import sys
 import threading
 from collections.abc import Iterator
 from typing import Any
+from unittest import mock
 
 import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
 from hpc_dl.comm import abort, kernels
+from hpc_dl.core import shutdown
 from hpc_dl.core.import_hooks import when_imported
 from hpc_dl.errors import HpcDlError
 from hpc_dl.launch.mpirun import Mpirun, find_mpirun
@@ -78,3 +81,12 @@ def errors_of_threads_do_not_end_the_process() -> Iterator[None]:
     yield
     after, threading.excepthook = threading.excepthook, before
     assert after is not abort._report_thread, "this test has made the process a rank of a job"
+
+
+@pytest.fixture(autouse=True)
+def no_timer_ends_a_later_test() -> Iterator[None]:
+    """Fail the test that leaves a timer of the package, which would end the process much later."""
+    with mock.patch("faulthandler.dump_traceback_later"):
+        yield
+    assert not signal.alarm(0), "this test has left an alarm"
+    assert not shutdown.has_failed(), "this test has begun the shutdown of a failed rank"

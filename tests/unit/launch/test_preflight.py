@@ -65,7 +65,6 @@ def test_a_check_is_skipped_by_the_name_in_its_message(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, check: str, option: str
 ) -> None:
     install(tmp_path, "nvidia-smi", "echo 'GPU-1, H200, [GPU requires reset]'", monkeypatch)
-    monkeypatch.setattr("faulthandler.dump_traceback_later", lambda *_, **__: None)
     monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
     with mock.patch.dict(os.environ, HPC_DL_SCRATCH=str(tmp_path / ("" if option else "none"))):
         failed = CliRunner().invoke(preflight.command, f"--ranks=1 {option}")
@@ -139,7 +138,6 @@ def test_no_gpus_differ_from_gpus_that_cannot_be_listed(
 @pytest.mark.parametrize(("ranks", "code"), [(1, 0), (2, 2)])
 def test_one_rank_needs_no_mpi(monkeypatch: pytest.MonkeyPatch, ranks: int, code: int) -> None:
     monkeypatch.setitem(sys.modules, "mpi4py", None)
-    monkeypatch.setattr("faulthandler.dump_traceback_later", lambda *_, **__: None)
     with mock.patch.dict(os.environ):
         done = CliRunner().invoke(preflight.command, ["--ranks", str(ranks), "--import", "json"])
     assert done.exit_code == code
@@ -151,7 +149,6 @@ def test_without_any_library_each_rank_checks_its_own_node(monkeypatch: pytest.M
     for name in ("mpi4py", "torch"):
         monkeypatch.setitem(sys.modules, name, None)
     monkeypatch.setattr("hpc_dl.comm.choice.installed_horovod", lambda: None)
-    monkeypatch.setattr("faulthandler.dump_traceback_later", lambda *_, **__: None)
     for more, code in (([], 0), (["--import=no_such_module"], 1)):
         with mock.patch.dict(os.environ, PMI_RANK="0", PMI_SIZE="2", HPC_DL_COMM="auto"):
             done = CliRunner().invoke(preflight.command, ["--ranks=2", *more])
@@ -164,7 +161,6 @@ def test_a_node_that_cannot_import_the_backend_is_excluded_unless_most_cannot(
 ) -> None:
     monkeypatch.setitem(sys.modules, "torch.distributed", None)
     monkeypatch.setattr(preflight, "_TALLY_SECONDS", 0)
-    monkeypatch.setattr("faulthandler.dump_traceback_later", lambda *_, **__: None)
     job = {
         "HPC_DL_OUTCOME": str(tmp_path / "outcome"),
         "SLURM_STEP_NODELIST": "n[0-2]",
@@ -186,7 +182,6 @@ def test_new_checks_do_not_end_the_job_script_of_an_earlier_release(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, options: list[str], code: int
 ) -> None:
     monkeypatch.setattr(preflight, "check_binding", lambda ranks: ("crowded", True))
-    monkeypatch.setattr("faulthandler.dump_traceback_later", lambda *_, **__: None)
     with mock.patch.dict(os.environ, HPC_DL_OUTCOME=str(tmp_path / "outcome")):
         done = CliRunner().invoke(preflight.command, ["--ranks=1", *options])
     assert done.exit_code == code, done.output
