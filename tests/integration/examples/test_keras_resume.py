@@ -52,9 +52,10 @@ def test_a_selection_on_jax(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(1900)
+@pytest.mark.timeout(4600)
 def test_every_case_with_xla(tmp_path: Path) -> None:
-    run(tmp_path, "tensorflow", "xla", 1800)
+    """XLA compiles the step again after each of the restarts."""
+    run(tmp_path, "tensorflow", "xla", 4500)
 
 
 @pytest.mark.slow

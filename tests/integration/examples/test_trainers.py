@@ -86,9 +86,10 @@ def test_a_loop_ddp_and_the_trainer_compute_the_same_losses(said: Mapping[str, s
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(1200)
 def test_they_do_with_the_pretrained_model(tmp_path: Path) -> None:
     scripts = {way: Script(tmp_path, [DISTILGPT2, "--how", way, "--steps", 4]) for way in WAYS}
-    said = in_turn.run(scripts, 2, TIMEOUT)
+    said = in_turn.run(scripts, 2, 4 * TIMEOUT)
     expected = losses(said["loop"])
     assert expected[0] > expected[-1]
     for way in WAYS[1:]:

@@ -25,11 +25,12 @@ def run_job(tmp_path_factory: pytest.TempPathFactory) -> RunJob:
         ranks: int = 2,
         folder: Path | None = None,
         by: Sequence[object] = (),
+        timeout: int = TIMEOUT,
     ) -> Finished:
         here = tmp_path_factory.mktemp("a run")
         command: list[object] = [sys.executable]
         if ranks:
-            command += ["-m", "hpc_dl.cli", "launch", "-n", ranks, "--timeout", TIMEOUT]
+            command += ["-m", "hpc_dl.cli", "launch", "-n", ranks, "--timeout", timeout]
         folder = here / "results" if folder is None else folder
         command += [*by, ROOT / "jobs" / f"{job}.py", *options, "--run-dir", folder]
         done = subprocess.run(
@@ -38,7 +39,7 @@ def run_job(tmp_path_factory: pytest.TempPathFactory) -> RunJob:
             stdin=subprocess.DEVNULL,
             capture_output=True,
             text=True,
-            timeout=TIMEOUT + 30,
+            timeout=timeout + 30,
             check=False,
         )
         return Finished(done.returncode, done.stdout, done.stderr, folder)

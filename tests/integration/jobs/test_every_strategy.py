@@ -9,11 +9,14 @@ from pathlib import Path
 
 import pytest
 from every_strategy import GOAL, VARIANTS, summary
-from job_runs import FRAMEWORKS, Finished, RunJob
+from job_runs import FRAMEWORKS, TIMEOUT, Finished, RunJob
 
 from hpc_dl.strategies import make, names
 
-pytestmark = pytest.mark.timeout(600)
+#: One job trains with all selected variants, and may take this much longer for each.
+SECONDS_PER_VARIANT = 40
+
+pytestmark = pytest.mark.timeout(TIMEOUT + SECONDS_PER_VARIANT * len(VARIANTS) + 60)
 
 
 #: For each framework the variants that are not slow: one of each way to agree on a model. Unit
@@ -52,8 +55,9 @@ def trained(run_job: RunJob, request: pytest.FixtureRequest) -> Callable[[str], 
     @cache
     def trained(framework: str) -> Finished:
         options = ("--framework", framework, "--checkpoint-every", 0)
-        numbers = (str(each["number"]) for each in chosen if each["framework"] == framework)
-        return run_job("digits", *options, ranks=4, by=[script, ",".join(numbers)])
+        numbers = [str(each["number"]) for each in chosen if each["framework"] == framework]
+        timeout = TIMEOUT + SECONDS_PER_VARIANT * len(numbers)
+        return run_job("digits", *options, ranks=4, by=[script, ",".join(numbers)], timeout=timeout)
 
     return trained
 
