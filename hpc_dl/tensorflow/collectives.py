@@ -38,6 +38,8 @@ from hpc_dl.world.collectives import (
 )
 from hpc_dl.world.group import as_elastic
 
+_NONLINEAR = (Op.MIN, Op.MAX, Op.PRODUCT)
+
 
 def _numbered_name(name: str | None, number: int, count: int) -> str | None:
     return name if name is None or count == 1 else f"{name}.{number}"
@@ -206,9 +208,12 @@ def allreduce_dense(
     if not tensors:
         return []
     group = process_set.group()
-    if horovod_ops.supports(group.comm, tensors, op, factors.product):
+    in_horovod = horovod_ops.supports(group.comm, tensors, op, factors.product)
+    # Horovod's gradient applies the same op again, which is wrong for the nonlinear ones.
+    if in_horovod and op not in _NONLINEAR:
         return horovod_ops.allreduce(group, tensors, op, factors.product, name)
-    horovod_ops.detect_mismatch(group, tensors, name)
+    if not in_horovod:
+        horovod_ops.detect_mismatch(group, tensors, name)
     on_device = find_device_operations(group.comm, tensors, op, factors.product)
 
     if on_device is None and op is Op.ADASUM:
@@ -241,7 +246,9 @@ def allreduce_dense(
     @host.with_gradient
     def run(*inputs: Any) -> Any:
         types, shapes = [t.dtype for t in inputs], [t.shape for t in inputs]
-        if fuses and fusion.is_possible():
+        if in_horovod:
+            outputs = horovod_ops.allreduce(group, inputs, op, factors.product, name)
+        elif fuses and fusion.is_possible():
             options, in_place = (group, op, factors), on_device is not None
             outputs = [fusion.allreduce(inputs[0], options, name, reduce_fused, in_place)]
         elif on_device is not None:
@@ -255,7 +262,7 @@ def allreduce_dense(
             upstream = tuple(
                 tf.cast(tf.convert_to_tensor(g), t) for g, t in zip(upstream, types, strict=True)
             )
-            if op in (Op.MIN, Op.MAX, Op.PRODUCT):
+            if op in _NONLINEAR:
                 triples = zip(tensors, results, upstream, strict=True)
                 return [_nonlinear_gradient(op, *triple, process_set) for triple in triples]
             return allreduce_dense(upstream, op, factors, label, process_set)

@@ -47,7 +47,7 @@ def _wire_type(dtype: Any) -> Any:
 def allreduce(
     group: Group, tensors: Sequence[Any], op: Op, scale: float, name: str | None
 ) -> list[Any]:
-    """All-reduce tensors out of place. This is differentiable.
+    """All-reduce tensors out of place. The gradient is right for sums and averages only.
 
     Args:
         group: A group whose communicator is Horovod.
