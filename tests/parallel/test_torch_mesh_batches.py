@@ -179,8 +179,9 @@ def test_bad_batches_and_inexact_losses_are_reported(warned):
     assert "BatchNorm1d normalizes each micro-batch" in warned()
     if hvd.size() == 1:
         return
-    with pytest.raises(MismatchError, match=r"evaluate\(loader\)"):
-        (model.step if hvd.rank() else model.evaluate)(whole)
+    for evaluated in (whole, [whole, whole]):
+        with pytest.raises(MismatchError, match=r"evaluate\(loader\)"):
+            model.step(whole) if hvd.rank() else model.evaluate(evaluated)
     hvd.parallelize(Net(mean if hvd.rank() else several)).step(whole)
     assert "the ranks' losses consist of different means" in warned()
 

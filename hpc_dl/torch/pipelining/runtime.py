@@ -174,15 +174,26 @@ class Pipeline:
         """
         if self.mesh.data_size == 1:
             return samples
-        own = torch.tensor([samples, 1], device="cpu")
+        own = [samples, method == "step", method == "evaluate"]
+        total, stepping, evaluating = self._reduce_over_replicas(own, Op.SUM)
+        if stepping + evaluating != self.mesh.data_size:
+            raise MismatchError(f"a mesh does not support hvd.join(). {_EQUALLY_OFTEN}")
+        if stepping and evaluating:
+            raise MismatchError(f"some ranks called step(), others evaluate(). {_EQUALLY_OFTEN}")
+        return total / self.mesh.data_size
+
+    def _reduce_over_replicas(self, numbers: list[int], op: Op) -> list[int]:
+        """All-reduce integers over the data-parallel ranks, on the host."""
+        if self.mesh.data_size == 1:
+            return numbers
+        own = torch.tensor(numbers, device="cpu")
         try:
-            total = allreduce(own, name=f"model.{method}", op=Op.SUM, process_set=self.mesh.data)
+            # One name for all methods: Horovod waits for calls whose names differ.
+            total = allreduce(own, name="model.step or evaluate", op=op, process_set=self.mesh.data)
         except MismatchError as error:
             error.add_note(_EQUALLY_OFTEN)
             raise
-        if total[1] != self.mesh.data_size:
-            raise MismatchError(f"a mesh does not support hvd.join(). {_EQUALLY_OFTEN}")
-        return int(total[0]) / self.mesh.data_size
+        return total.tolist()
 
     def _share_overflows(self, scaler: torch.amp.GradScaler) -> None:
         # The ranks that shard a stage see different parts of its gradients, too.
@@ -343,10 +354,8 @@ class Pipeline:
     def _any_filler(self, x: Batch | None) -> Batch:
         """Return a filler for a batch; a rank without any batch gets that of another rank."""
         found, data = None if x is None else filler(x), self.mesh.data
-        own = torch.tensor([-1 if x is None else current().comm.rank, x is None], device="cpu")
-        if self.mesh.data_size > 1:
-            own = allreduce(own, name="model.evaluate(loader)", op=Op.MAX, process_set=data)
-        root, is_lacking = own.tolist()
+        own = [-1 if x is None else current().comm.rank, x is None]
+        root, is_lacking = self._reduce_over_replicas(own, Op.MAX)
         if root < 0:
             raise OptionError("evaluate() got no samples on any rank; pass at least one batch")
         if is_lacking:
