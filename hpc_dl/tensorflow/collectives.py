@@ -38,8 +38,6 @@ from hpc_dl.world.collectives import (
 )
 from hpc_dl.world.group import as_elastic
 
-_NONLINEAR = (Op.MIN, Op.MAX, Op.PRODUCT)
-
 
 def _numbered_name(name: str | None, number: int, count: int) -> str | None:
     return name if name is None or count == 1 else f"{name}.{number}"
@@ -209,14 +207,11 @@ def allreduce_dense(
         return []
     group = process_set.group()
     in_horovod = horovod_ops.supports(group.comm, tensors, op, factors.product)
-    # Horovod's gradient applies the same op again, which is wrong for the nonlinear ones.
-    if in_horovod and op not in _NONLINEAR:
-        return horovod_ops.allreduce(group, tensors, op, factors.product, name)
     if not in_horovod:
         horovod_ops.detect_mismatch(group, tensors, name)
     on_device = find_device_operations(group.comm, tensors, op, factors.product)
 
-    if on_device is None and op is Op.ADASUM:
+    if on_device is None and not in_horovod and op is Op.ADASUM:
         warn_of_host_copies(group, "tensors with op=Adasum", "TensorFlow reduces them only there")
 
     def on_host(*arrays: Array) -> list[Array]:
@@ -246,7 +241,8 @@ def allreduce_dense(
     @host.with_gradient
     def run(*inputs: Any) -> Any:
         types, shapes = [t.dtype for t in inputs], [t.shape for t in inputs]
-        if in_horovod:
+        if in_horovod:  # Horovod's own gradient is wrong for a minimum, a maximum and a product.
+            host.capture_counter()
             outputs = horovod_ops.allreduce(group, inputs, op, factors.product, name)
         elif fuses and fusion.is_possible():
             options, in_place = (group, op, factors), on_device is not None
@@ -262,7 +258,7 @@ def allreduce_dense(
             upstream = tuple(
                 tf.cast(tf.convert_to_tensor(g), t) for g, t in zip(upstream, types, strict=True)
             )
-            if op in _NONLINEAR:
+            if op in (Op.MIN, Op.MAX, Op.PRODUCT):
                 triples = zip(tensors, results, upstream, strict=True)
                 return [_nonlinear_gradient(op, *triple, process_set) for triple in triples]
             return allreduce_dense(upstream, op, factors, label, process_set)

@@ -130,6 +130,12 @@ def call_for_effect(
     return call(run, tensors, [tf.bool], [[]], process_set, name)[0]
 
 
+def capture_counter() -> None:
+    """Let the current function be saved although only its gradient makes calls on the host."""
+    if not tf.executing_eagerly():
+        _capture_counter(tf.compat.v1.get_default_graph())
+
+
 def call_by_chunks(
     add: Callable[[int, Sequence[Array]], object],
     finish: Callable[[], Sequence[Array]],

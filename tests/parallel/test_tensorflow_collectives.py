@@ -402,6 +402,16 @@ def test_ranks_that_fuse_different_tensors_get_an_error(ours, theirs, sent):
         tf.function(lambda: [add(tf.ones(n)) for n in (theirs if hvd.rank() else ours)])()
 
 
+@pytest.mark.parametrize("op", [hvd.Sum, hvd.Max])
+def test_a_function_is_saved_with_the_gradient_of_its_collective(op, tmp_path):
+    module = tf.Module()
+    signature = [tf.TensorSpec([4, 2])]
+    module.run = tf.function(lambda x: hvd.allreduce(x, op=op), input_signature=signature)
+    tf.saved_model.save(module, tmp_path)
+    loaded = tf.saved_model.load(tmp_path)
+    np.testing.assert_array_equal(loaded.run(mine()), module.run(mine()))
+
+
 def test_a_saved_collective_runs_in_its_own_process_and_is_refused_in_others(tmp_path):
     if current().comm.name == "horovod":
         pytest.skip("Horovod's operations are saved as they are")
