@@ -19,12 +19,13 @@ CALLS, JOINED = 1, 2
 JOINABLE = frozenset(
     {"allreduce", "reduce", "update", "allgather", "alltoall", "barrier", "present", "confirm"}
 )
-#: Calls that need an agreement even over Horovod, which receives them as bytes and cannot compare
-#: their shapes.
-AS_BYTES = frozenset(
+#: Calls that need an agreement even over Horovod. It receives some as bytes and cannot compare
+#: their shapes, and never sees those that only compare settings.
+ALWAYS_AGREED = frozenset(
     {
         *("allgather", "broadcast", "alltoall", "reducescatter", "allgather_object", "gather"),
         *("step times", "timeline"),
+        *("mesh", "parallelize", "pipeline", "save_pretrained"),
     }
 )
 

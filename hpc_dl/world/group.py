@@ -28,7 +28,7 @@ from hpc_dl.core.step_clock import clock
 from hpc_dl.errors import MismatchError, OptionError, RanksJoinedError, UnsupportedError
 from hpc_dl.health.probe import user_line
 from hpc_dl.world.calls import (
-    AS_BYTES,
+    ALWAYS_AGREED,
     CALLS,
     JOINABLE,
     JOINED,
@@ -279,7 +279,7 @@ class Group:
         return self._order
 
     def _agree(self, call: CallSignature) -> bool:
-        if self.comm.size == 1 or (self.comm.negotiates and call.what not in AS_BYTES):
+        if self.comm.size == 1 or (self.comm.negotiates and call.what not in ALWAYS_AGREED):
             return True
         order = self._call_order() if has_device_streams(self.comm) else None
         if order is not None and order.position:

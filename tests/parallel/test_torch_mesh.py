@@ -292,3 +292,12 @@ def test_bad_input_is_explained():
         hvd.parallelize(Net(width=12 + hvd.rank()))
     with pytest.raises(OptionError, match="neither tensor parallelism nor FSDP"):
         hvd.pipeline(Net(), example_inputs=batch(0), mesh=mesh_of("shard"))
+
+
+def test_ranks_that_ask_for_different_layouts_all_raise():
+    if hvd.size() == 1:
+        pytest.skip("one rank agrees with itself")
+    with pytest.raises(MismatchError, match="microbatches"):
+        hvd.parallelize(Net(), microbatches=1 + hvd.rank())
+    with pytest.raises(MismatchError, match="mesh"):
+        hvd.mesh(shard=hvd.size() if hvd.rank() else 1)

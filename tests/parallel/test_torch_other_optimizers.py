@@ -18,6 +18,7 @@ import hpc_dl.torch as hvd
 from hpc_dl.checkpoint import Checkpointer
 from hpc_dl.comm.base import warn_once
 from hpc_dl.errors import HpcDlError, MismatchError, OptionError, UnsupportedError
+from hpc_dl.world import current
 
 several_ranks = pytest.mark.skipif("hvd.init() or hvd.size() == 1", reason="nothing is reduced")
 SHARDED = {"shard": "optimizer"}
@@ -695,6 +696,8 @@ def test_a_full_backward_pass_in_validation_names_the_remedy():
     with pytest.raises(HpcDlError, match=r"backward\(inputs="):
         run.net(run.x).sum().backward()
     run.train(optimizer)
+    if current().comm.negotiates:  # Horovod waits for calls whose names differ.
+        return
     with pytest.raises(MismatchError) as raised:
         hvd.allreduce(torch.ones(1), name="metric") if hvd.rank() else run.backward()
     assert hvd.rank() or "backward(inputs=" in "".join(raised.value.__notes__)

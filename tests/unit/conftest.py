@@ -88,5 +88,6 @@ def no_timer_ends_a_later_test() -> Iterator[None]:
     """Fail the test that leaves a timer of the package, which would end the process much later."""
     with mock.patch("faulthandler.dump_traceback_later"):
         yield
+    has_failed, shutdown._has_failed = shutdown.has_failed(), False
     assert not signal.alarm(0), "this test has left an alarm"
-    assert not shutdown.has_failed(), "this test has begun the shutdown of a failed rank"
+    assert not has_failed, "this test has begun the shutdown of a failed rank"

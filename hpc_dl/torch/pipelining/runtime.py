@@ -179,7 +179,9 @@ class Pipeline:
         if stepping + evaluating != self.mesh.data_size:
             raise MismatchError(f"a mesh does not support hvd.join(). {_EQUALLY_OFTEN}")
         if stepping and evaluating:
-            raise MismatchError(f"some ranks called step(), others evaluate(). {_EQUALLY_OFTEN}")
+            raise MismatchError(
+                f"some ranks called step() while others called evaluate(). {_EQUALLY_OFTEN}"
+            )
         return total / self.mesh.data_size
 
     def _reduce_over_replicas(self, numbers: list[int], op: Op) -> list[int]:
