@@ -589,6 +589,9 @@ def test_coupling_is_not_taken_for_rounding(factor, options):
 
 
 def test_servers_may_count_their_parameters_but_keep_no_statistics_of_them():
+    if current().comm.name == "horovod":
+        pytest.skip("parameter_server: Horovod has no messages")
+
     class Records(SGD):
         def step(self, closure=None):
             for group in self.param_groups:

@@ -395,5 +395,8 @@ CASES = {
     "rollback armed": Case(options={"on_divergence": "rollback", "spike_factor": None}),
     "fine-tuning": FineTuning(lambda f: [*best(f), *early(f)], lambda: validated(batch_size=3)),
     "cross-validation": CrossValidation(lambda _: [ours.LearningRateWarmupCallback(0.2, 1)]),
-    "fit in a loop": FitInLoop(data=lambda: arrays(4), optimizer=averaged),
+    # On JAX, Keras itself fails in a second `fit` with a moving average of the weights.
+    "fit in a loop": FitInLoop(
+        data=lambda: arrays(4), **({} if KIND == "jax" else {"optimizer": averaged})
+    ),
 }

@@ -338,6 +338,8 @@ def an_error_after_a_divergence_rolls_back():
     """A callback refuses NaN before the checkpointer has seen the step."""
 
     def refuse_nan(batch, logs):
+        if KIND == "jax":  # Keras empties the variables during an epoch.
+            model.state_sync()
         if not np.isfinite(to_numpy(model.weights[0])).all():
             raise ValueError("Input contains NaN")
 

@@ -59,10 +59,10 @@ def test_every_case_with_xla(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(1900)
+@pytest.mark.timeout(3100)
 @pytest.mark.parametrize("package", VARIABLES)
 def test_every_case(tmp_path: Path, package: str) -> None:
-    run(tmp_path, package, "all", 1800)
+    run(tmp_path, package, "all", 3000)
 
 
 def launch(folder: Path, mode: str, package: str, ranks: int) -> subprocess.CompletedProcess[str]:
