@@ -76,7 +76,8 @@ def pytest_timeout_set_timer(item: Any, settings: Any) -> bool | None:
     it raises an exception, and the rank keeps running.
     """
     config = item.config
-    if config.pluginmanager.has_plugin("terminalreporter") and not hasattr(config, "workerinput"):
+    has_terminal = config.pluginmanager.has_plugin("terminalreporter")
+    if settings.method == "signal" or (has_terminal and not hasattr(config, "workerinput")):
         return None
 
     def end() -> None:

@@ -4,7 +4,6 @@
 """
 
 import os
-import signal
 import sys
 import threading
 from collections.abc import Iterator
@@ -89,5 +88,4 @@ def no_timer_ends_a_later_test() -> Iterator[None]:
     with mock.patch("faulthandler.dump_traceback_later"):
         yield
     has_failed, shutdown._has_failed = shutdown.has_failed(), False
-    assert not signal.alarm(0), "this test has left an alarm"
     assert not has_failed, "this test has begun the shutdown of a failed rank"
