@@ -206,12 +206,28 @@ def allreduce_dense(
     if not tensors:
         return []
     group = process_set.group()
-    in_horovod = horovod_ops.supports(group.comm, tensors, op, factors.product)
-    if not in_horovod:
-        horovod_ops.detect_mismatch(group, tensors, name)
+
+    def gradient(*upstream: Any) -> list[Any]:
+        _record_gradient(process_set)
+        label = None if name is None else f"{name}.gradient"
+        upstream = tuple(
+            tf.cast(tf.convert_to_tensor(g), t.dtype)
+            for g, t in zip(upstream, tensors, strict=True)
+        )
+        if op in (Op.MIN, Op.MAX, Op.PRODUCT):
+            triples = zip(tensors, results, upstream, strict=True)
+            return [_nonlinear_gradient(op, *triple, process_set) for triple in triples]
+        return allreduce_dense(upstream, op, factors, label, process_set)
+
+    if horovod_ops.supports(group.comm, tensors, op, factors.product):
+        results = horovod_ops.allreduce_with_gradient(
+            group, tensors, op, factors.product, name, gradient
+        )
+        return results
+    horovod_ops.detect_mismatch(group, tensors, name)
     on_device = find_device_operations(group.comm, tensors, op, factors.product)
 
-    if on_device is None and not in_horovod and op is Op.ADASUM:
+    if on_device is None and op is Op.ADASUM:
         warn_of_host_copies(group, "tensors with op=Adasum", "TensorFlow reduces them only there")
 
     def on_host(*arrays: Array) -> list[Array]:
@@ -241,28 +257,13 @@ def allreduce_dense(
     @host.with_gradient
     def run(*inputs: Any) -> Any:
         types, shapes = [t.dtype for t in inputs], [t.shape for t in inputs]
-        if in_horovod:  # Horovod's own gradient is wrong for a minimum, a maximum and a product.
-            host.capture_counter()
-            outputs = horovod_ops.allreduce(group, inputs, op, factors.product, name)
-        elif fuses and fusion.is_possible():
+        if fuses and fusion.is_possible():
             options, in_place = (group, op, factors), on_device is not None
             outputs = [fusion.allreduce(inputs[0], options, name, reduce_fused, in_place)]
         elif on_device is not None:
             outputs = on_device.allreduce(group, inputs, op, factors.product, name)
         else:
             outputs = host.call(on_host, inputs, types, shapes, process_set, name)
-
-        def gradient(*upstream: Any) -> list[Any]:
-            _record_gradient(process_set)
-            label = None if name is None else f"{name}.gradient"
-            upstream = tuple(
-                tf.cast(tf.convert_to_tensor(g), t) for g, t in zip(upstream, types, strict=True)
-            )
-            if op in (Op.MIN, Op.MAX, Op.PRODUCT):
-                triples = zip(tensors, results, upstream, strict=True)
-                return [_nonlinear_gradient(op, *triple, process_set) for triple in triples]
-            return allreduce_dense(upstream, op, factors, label, process_set)
-
         return tuple(outputs), gradient
 
     results = list(run(*tensors))

@@ -77,6 +77,30 @@ def allreduce(
         ) from error
 
 
+def allreduce_with_gradient(
+    group: Group,
+    tensors: Sequence[Any],
+    op: Op,
+    scale: float,
+    name: str | None,
+    gradient: Callable[..., list[Any]],
+) -> list[Any]:
+    """Like ``allreduce``, with another gradient.
+
+    Horovod's own is wrong for a minimum, a maximum and a product, and does not tell
+    ``count_samples`` that the backward pass mixes the ranks.
+    """
+    if tf.executing_eagerly():
+        run = host.with_gradient(lambda *x: (allreduce(group, x, op, scale, name), gradient))
+        return list(run(*tensors))
+    host.capture_counter()
+    reduced = allreduce(group, tensors, op, scale, name)
+    # Later calls are named after these results. Without a scope, their numbers would depend on
+    # the calls that only some ranks have traced.
+    with tf.name_scope(f"{_names(tensors, name)[0]}.result"):
+        return list(host.with_gradient(lambda *_: (reduced, gradient))(*tensors))
+
+
 def detect_mismatch(group: Group, tensors: Sequence[Any], name: str | None) -> None:
     """Raise an error if other ranks use Horovod's operations while this one reduces on the host.
 

@@ -131,9 +131,8 @@ def call_for_effect(
 
 
 def capture_counter() -> None:
-    """Let the current function be saved although only its gradient makes calls on the host."""
-    if not tf.executing_eagerly():
-        _capture_counter(tf.compat.v1.get_default_graph())
+    """Capture the counter, so that a graph can be saved if only its gradient calls the host."""
+    _capture_counter(tf.compat.v1.get_default_graph())
 
 
 def call_by_chunks(

@@ -19,8 +19,8 @@ CALLS, JOINED = 1, 2
 JOINABLE = frozenset(
     {"allreduce", "reduce", "update", "allgather", "alltoall", "barrier", "present", "confirm"}
 )
-#: Calls that need an agreement even over Horovod. It receives some as bytes and cannot compare
-#: their shapes, and never sees those that only compare settings.
+#: Calls that need an agreement even over Horovod. Horovod receives some of them as bytes, so it
+#: cannot compare their shapes. The others only compare settings, and never reach Horovod.
 ALWAYS_AGREED = frozenset(
     {
         *("allgather", "broadcast", "alltoall", "reducescatter", "allgather_object", "gather"),

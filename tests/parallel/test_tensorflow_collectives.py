@@ -402,6 +402,27 @@ def test_ranks_that_fuse_different_tensors_get_an_error(ours, theirs, sent):
         tf.function(lambda: [add(tf.ones(n)) for n in (theirs if hvd.rank() else ours)])()
 
 
+def test_a_call_that_only_some_ranks_trace_leaves_the_later_ones_matched():
+    if hvd.size() == 1:
+        pytest.skip("one rank has no smaller set of ranks")
+    first = hvd.add_process_set([0] if hvd.size() == 2 else [0, 1])
+
+    @tf.function
+    def run(x, y):
+        if first.included():
+            hvd.allreduce(y, process_set=first)
+        return hvd.allreduce(hvd.allreduce(x, op=hvd.Sum), op=hvd.Sum)
+
+    x = tf.ones([])
+    try:
+        with tf.GradientTape() as tape:
+            tape.watch(x)
+            result = run(x, tf.ones([]))
+        assert float(result) == float(tape.gradient(result, x)) == hvd.size() ** 2
+    finally:
+        hvd.remove_process_set(first)
+
+
 @pytest.mark.parametrize("op", [hvd.Sum, hvd.Max])
 def test_a_function_is_saved_with_the_gradient_of_its_collective(op, tmp_path):
     module = tf.Module()
@@ -414,7 +435,7 @@ def test_a_function_is_saved_with_the_gradient_of_its_collective(op, tmp_path):
 
 def test_a_saved_collective_runs_in_its_own_process_and_is_refused_in_others(tmp_path):
     if current().comm.name == "horovod":
-        pytest.skip("Horovod's operations are saved as they are")
+        pytest.skip("Horovod's forward pass runs in any process")
     module = tf.Module()
     module.w = tf.Variable(2.0)
 
