@@ -19,15 +19,16 @@ CALLS, JOINED = 1, 2
 JOINABLE = frozenset(
     {"allreduce", "reduce", "update", "allgather", "alltoall", "barrier", "present", "confirm"}
 )
-#: Calls that need an agreement even over Horovod. Horovod receives some of them as bytes, so it
-#: cannot compare their shapes. The others only compare settings, and never reach Horovod.
-ALWAYS_AGREED = frozenset(
+#: Calls that need an agreement even over Horovod, which receives them as bytes and cannot compare
+#: their shapes.
+AS_BYTES = frozenset(
     {
         *("allgather", "broadcast", "alltoall", "reducescatter", "allgather_object", "gather"),
         *("step times", "timeline"),
-        *("mesh", "parallelize", "pipeline", "save_pretrained"),
     }
 )
+#: Those, and the calls that only compare settings, which never reach Horovod.
+ALWAYS_AGREED = AS_BYTES | {"mesh", "parallelize", "pipeline", "save_pretrained"}
 
 
 class CallSignature(NamedTuple):
