@@ -1,13 +1,13 @@
 """Binding to ``horovod.tensorflow``, which operates on copies of NumPy arrays."""
 
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from functools import lru_cache
 from typing import Any
 
 import horovod.tensorflow as hvd
 import numpy as np
 import tensorflow as tf
+from tensorflow.python.eager import context
 
 from hpc_dl.comm.protocol import Array, Op
 
@@ -44,13 +44,13 @@ class TensorFlowBinding:
 
         def start() -> None:
             reduced = self._run(hvd.allreduce, options, group, x)
-            np.multiply(reduced.numpy(), x.dtype.type(after), out=x)
+            np.multiply(reduced, x.dtype.type(after), out=x)
 
         return start
 
     def broadcast_start(self, x: Array, root: int, name: str, group: Any) -> None:
         options = (("root_rank", root), ("name", name))
-        np.copyto(x, self._run(hvd.broadcast, options, group, x).numpy())
+        np.copyto(x, self._run(hvd.broadcast, options, group, x))
 
     def finish(self, handle: None) -> None:
         """Do nothing, since collectives are blocking."""
@@ -60,47 +60,51 @@ class TensorFlowBinding:
         return True
 
     def allgather(self, x: Array, name: str, group: Any) -> Array:
-        array: Array = self._run(hvd.allgather, (("name", name),), group, x).numpy()
+        array: Array = self._run(hvd.allgather, (("name", name),), group, x)
         return array
 
     def alltoall(self, x: Array, rows: Array, name: str, group: Any) -> tuple[Array, Array]:
         output, received = self._run(hvd.alltoall, (("name", name),), group, x, rows)
-        return output.numpy(), received.numpy()
+        return output, received
 
     def join(self) -> int:
-        # TensorFlow treats Horovod's op as a constant, so a second eager call would return the
-        # cached result. A new graph forces it to run.
-        with _outside_graphs():
-            return int(tf.function(lambda: hvd.join(), autograph=False)())
+        return int(self._run(_join, (), hvd.global_process_set))
 
     def _run(
         self, operation: Callable[..., Any], options: Options, group: Any, *arrays: Array
     ) -> Any:
         kinds = tuple((x.ndim, x.dtype.name) for x in arrays)
-        graph = self._graph(operation, options, group, kinds)
-        with _outside_graphs():
-            return graph(*(tf.convert_to_tensor(x) for x in arrays))
+        return self._graph(operation, options, group, kinds)(*arrays)
 
 
-@contextmanager
-def _outside_graphs() -> Iterator[None]:
-    """Run operations at once, instead of adding them to a graph that the script is building."""
-    if tf.executing_eagerly():
-        yield
-        return
-    # `init_scope` leaves a function that is being traced, but not a TensorFlow 1 graph.
-    with tf.init_scope(), tf.__internal__.eager_context.eager_mode():
-        yield
+def _join(process_set: Any) -> Any:
+    """Call Horovod's ``join``, which is always for all ranks."""
+    return hvd.join()
 
 
 def _graph(
     operation: Callable[..., Any], options: Options, group: Any, kinds: tuple[tuple[int, str], ...]
 ) -> Callable[..., Any]:
-    """Wrap ``operation`` in a graph for inputs of the given ranks and dtypes, of any shape."""
+    """Wrap ``operation`` in a graph for arrays of the given ranks and dtypes, of any shape."""
+    with tf.Graph().as_default() as graph:
+        inputs = [tf.compat.v1.placeholder(dtype, [None] * ndim) for ndim, dtype in kinds]
+        outputs = operation(*inputs, process_set=group, **dict(options))
+    session = tf.compat.v1.Session(graph=graph, config=_session_config())
+    return lambda *arrays: session.run(outputs, dict(zip(inputs, arrays, strict=True)))
 
-    def call(*tensors: Any) -> Any:
-        return operation(*tensors, process_set=group, **dict(options))
 
-    specs = [tf.TensorSpec([None] * ndim, dtype) for ndim, dtype in kinds]
-    graph: Callable[..., Any] = tf.function(call, input_signature=specs, autograph=False)
-    return graph
+def _session_config() -> Any:
+    """Return the script's settings for devices and threads, with a thread pool of our own.
+
+    A collective in a script's graph occupies a thread of TensorFlow's pool while it waits for ours.
+    On a rank with one core that pool has no other thread, so a ``tf.function`` would never start.
+    """
+    # A session fixes the settings of the devices. This makes TensorFlow refuse later changes.
+    context.ensure_initialized()
+    config = context.context().config
+    config.allow_soft_placement = True
+    config.session_inter_op_thread_pool.add(num_threads=1, global_name="hpc_dl")
+    # TensorFlow would replace `join`, which has no inputs, with the result of its first run.
+    config.graph_options.optimizer_options.opt_level = tf.compat.v1.OptimizerOptions.L0
+    config.graph_options.rewrite_options.disable_meta_optimizer = True
+    return config

@@ -1,0 +1,40 @@
+"""Collectives in graphs need only one thread of TensorFlow, as a rank with one core has."""
+
+import pytest
+from launches import Launch
+
+from hpc_dl.comm.choice import installed_horovod
+
+SCRIPT = """
+import tensorflow as tf
+import hpc_dl.tensorflow as hvd
+
+tf.config.threading.set_inter_op_parallelism_threads(1)
+hvd.init(sys.argv[1])
+
+@tf.function
+def step(x):
+    gathered = hvd.allgather(x)
+    parts = [gathered, hvd.broadcast(x, 1), hvd.alltoall(gathered), hvd.allreduce(x, op=hvd.Sum)]
+    return tf.concat(parts, 0)
+
+print("found", step(tf.constant([RANK + 1])).numpy().tolist())
+join = tf.function(hvd.join)
+for busy in (0, 1):
+    if RANK == busy:
+        hvd.allreduce(tf.constant(1.0))
+    print(f"rank {busy} was busy, and {int(join())} joined last")
+"""
+
+
+@pytest.mark.parametrize("comm", ["horovod", pytest.param("mpi", marks=pytest.mark.slow)])
+def test_a_graph_runs_with_one_thread(launch: Launch, comm: str) -> None:
+    horovod = installed_horovod()
+    if comm == "horovod" and (horovod is None or "tensorflow" not in horovod.frameworks):
+        pytest.skip("Horovod is not built for TensorFlow here")
+    outcome = launch(SCRIPT, comm)
+    assert outcome.code == 0, outcome.err
+    assert "found [1, 2, 2, 1, 1, 3]" in outcome.out
+    assert "found [1, 2, 2, 2, 2, 3]" in outcome.out
+    assert outcome.out.count("rank 0 was busy, and 0 joined last") == 2
+    assert outcome.out.count("rank 1 was busy, and 1 joined last") == 2
