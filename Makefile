@@ -184,8 +184,8 @@ test-the-tests: horovod
 	$(PYTHON) tools/planted/run.py $(FAULT)
 
 # Three processes for two cores: these tests also wait for disks and clocks. The order of the files
-# is that of tests/conftest.py.
-IN_PARALLEL = -n 3 --dist loadfile --no-loadscope-reorder
+# is that of tests/conftest.py. The longest tests are listed as candidates for tests/slow.txt.
+IN_PARALLEL = -n 3 --dist loadfile --no-loadscope-reorder --durations=40
 
 test-unit: .venv/stamp-all
 	$(PYTHON) -m pytest $(IN_PARALLEL) --doctest-modules hpc_dl tests/unit \
