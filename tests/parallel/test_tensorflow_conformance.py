@@ -3,9 +3,11 @@
 import os
 from collections.abc import Iterator
 
+import numpy as np
 import pytest
 
 from hpc_dl.comm import Communicator, make
+from hpc_dl.errors import MismatchError
 from hpc_dl.testing.conformance import CommunicatorConformance
 
 if os.environ.get("HPC_DL_COMM") != "horovod":
@@ -25,3 +27,12 @@ class TestHorovod(CommunicatorConformance):
         comm, _ = make("horovod", "tensorflow")
         yield comm
         comm.close()
+
+    @pytest.mark.parametrize("collective", ["allreduce", "broadcast", "allgather_into_array"])
+    def test_different_shapes_are_a_mismatch(self, comm: Communicator, collective: str) -> None:
+        if comm.size == 1:
+            pytest.skip("one rank agrees with itself")
+        root = (0,) if collective == "broadcast" else ()
+        with pytest.raises(MismatchError, match="different collectives") as raised:
+            getattr(comm, collective)(np.zeros(3 + (comm.rank == 0)), *root)
+        assert "Original stack trace" not in str(raised.value)

@@ -117,8 +117,7 @@ class HorovodCommunicator(BaseCommunicator):
         if self._has_all_ranks:
             self.local_rank, self.local_size = self.hvd.local_rank(), self.hvd.local_size()
             self.cross_rank, self.cross_size = self.hvd.cross_rank(), self.hvd.cross_size()
-            sizes = self._allgather_into_array(np.array([self.local_size], np.int64))
-            self.homogeneous = bool(sizes.min() == sizes.max())
+            self.homogeneous = self.hvd.mpi_ops.is_homogeneous()
 
     @property
     def process_set(self) -> Any:
@@ -219,7 +218,7 @@ class HorovodCommunicator(BaseCommunicator):
     def _allreduce(self, flat: Array, op: Op, scale: float) -> None:
         name = self._name("allreduce")
         if self._is_reducible(flat):
-            self._finish(self._binding.allreduce_starter(flat, op, scale, name, self._group)())
+            self._run(self._binding.allreduce_starter(flat, op, scale, name, self._group))
             return
         if self._binding.blocks:
             self._compare_calls(flat, name)
@@ -240,7 +239,7 @@ class HorovodCommunicator(BaseCommunicator):
         number = 0 if is_device_tensor(x) else x.dtype.num
         mark = np.zeros((1,) * 9 + (1 + number,), np.int32)
         try:
-            self._finish(self._binding.allreduce_starter(mark, Op.SUM, 1.0, label, self._group)())
+            self._run(self._binding.allreduce_starter(mark, Op.SUM, 1.0, label, self._group))
         except MismatchError as error:
             raise MismatchError(
                 f"{error} Here it is {x.dtype} of shape {tuple(x.shape)}, which Horovod knows as "
@@ -268,7 +267,7 @@ class HorovodCommunicator(BaseCommunicator):
     def _allreduce_device(self, x: Any, op: Op, scale: float) -> None:
         name = self._name("allreduce")
         if self._has_kernel(x):
-            self._finish(self._binding.allreduce_starter(x, op, scale, name, self._group)())
+            self._run(self._binding.allreduce_starter(x, op, scale, name, self._group))
         else:
             self._start_widened(x, op, scale, name).wait()
 
@@ -299,7 +298,7 @@ class HorovodCommunicator(BaseCommunicator):
             self._check_gpu_count(x)
             x = x.as_strided((x.numel(),), (1,)).view(sys.modules["torch"].uint8)
         name = self._name("broadcast")
-        self._finish(self._binding.broadcast_start(x, self._ranks[root], name, self._group))
+        self._run(lambda: self._binding.broadcast_start(x, self._ranks[root], name, self._group))
 
     def _allgather(self, x: Array) -> list[Array]:
         shape = x.shape[1:] if x.ndim else ()
@@ -349,15 +348,19 @@ class HorovodCommunicator(BaseCommunicator):
             raise
 
     def _finish(self, handle: Any) -> None:
-        """Wait for a collective, and translate Horovod's errors."""
+        """Wait for a collective that has started."""
+        self._run(lambda: handle)
+
+    def _run(self, start: Callable[[], Any]) -> None:
+        """Start a collective, wait for it, and translate Horovod's errors."""
         try:
-            self._binding.finish(handle)
+            self._binding.finish(start())
         except Exception as error:
             self._raise_if_mismatch(error)
             raise
 
     def _raise_if_mismatch(self, error: Exception) -> None:
-        text = str(error)
+        text = getattr(error, "message", str(error))  # TensorFlow's `str` appends a stack.
         if "Mismatched" in text or "mismatched" in text:
             raise MismatchError(f"ranks called different collectives: {text}") from error
         if "has been shut down" in text:

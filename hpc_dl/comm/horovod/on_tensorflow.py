@@ -89,20 +89,32 @@ def _graph(
     with tf.Graph().as_default() as graph:
         inputs = [tf.compat.v1.placeholder(dtype, [None] * ndim) for ndim, dtype in kinds]
         outputs = operation(*inputs, process_set=group, **dict(options))
-    session = tf.compat.v1.Session(graph=graph, config=_session_config())
+    config = _session_config(uses_gpu=operation in (hvd.allreduce, _join))
+    session = tf.compat.v1.Session(graph=graph, config=config)
     return lambda *arrays: session.run(outputs, dict(zip(inputs, arrays, strict=True)))
 
 
-def _session_config() -> Any:
-    """Return the script's settings for devices and threads, with a thread pool of our own.
+def _session_config(uses_gpu: bool) -> Any:
+    """Return the settings of a session.
 
-    A collective in a script's graph occupies a thread of TensorFlow's pool while it waits for ours.
-    On a rank with one core that pool has no other thread, so a ``tf.function`` would never start.
+    Args:
+        uses_gpu: Place the operation as the script's graphs do. A rank that has joined answers all
+            reductions on the device of its ``join``, including those of the gradients. Other
+            operations stay on the CPU, so that ``init`` can run them before a GPU is selected.
     """
-    # A session fixes the settings of the devices. This makes TensorFlow refuse later changes.
-    context.ensure_initialized()
-    config = context.context().config
+    if uses_gpu:
+        # The session fixes the settings of the GPUs. With the eager context initialized as well,
+        # a later change raises an error instead of being ignored.
+        context.ensure_initialized()
+        config = context.context().config
+    else:
+        threads = tf.config.threading.get_intra_op_parallelism_threads()
+        config = tf.compat.v1.ConfigProto(
+            device_count={"GPU": 0}, intra_op_parallelism_threads=threads
+        )
     config.allow_soft_placement = True
+    # A collective in a `tf.function` blocks an inter-op thread while it calls this binding. A rank
+    # with one core has only one, so an operation in the same pool would never start.
     config.session_inter_op_thread_pool.add(num_threads=1, global_name="hpc_dl")
     # TensorFlow would replace `join`, which has no inputs, with the result of its first run.
     config.graph_options.optimizer_options.opt_level = tf.compat.v1.OptimizerOptions.L0

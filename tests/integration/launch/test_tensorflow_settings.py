@@ -1,4 +1,6 @@
-"""Collectives in graphs need only one thread of TensorFlow, as a rank with one core has."""
+"""A script can configure TensorFlow after ``init``, even with the one thread of a one-core rank."""
+
+from pathlib import Path
 
 import pytest
 from launches import Launch
@@ -9,8 +11,9 @@ SCRIPT = """
 import tensorflow as tf
 import hpc_dl.tensorflow as hvd
 
+hvd.init(sys.argv[1], process_sets=[[0]])
+# Like the selection of a GPU, this raises an error once TensorFlow is initialized.
 tf.config.threading.set_inter_op_parallelism_threads(1)
-hvd.init(sys.argv[1])
 
 @tf.function
 def step(x):
@@ -28,11 +31,13 @@ for busy in (0, 1):
 
 
 @pytest.mark.parametrize("comm", ["horovod", pytest.param("mpi", marks=pytest.mark.slow)])
-def test_a_graph_runs_with_one_thread(launch: Launch, comm: str) -> None:
+def test_a_graph_runs_with_one_thread(launch: Launch, comm: str, tmp_path: Path) -> None:
     horovod = installed_horovod()
     if comm == "horovod" and (horovod is None or "tensorflow" not in horovod.frameworks):
         pytest.skip("Horovod is not built for TensorFlow here")
-    outcome = launch(SCRIPT, comm)
+    # For a timeline and for process sets, `init` itself runs collectives.
+    timeline = ("--env", f"HOROVOD_TIMELINE={tmp_path / 'timeline.json'}")
+    outcome = launch(SCRIPT, comm, options=timeline)
     assert outcome.code == 0, outcome.err
     assert "found [1, 2, 2, 1, 1, 3]" in outcome.out
     assert "found [1, 2, 2, 2, 2, 3]" in outcome.out
