@@ -28,11 +28,12 @@ class TestHorovod(CommunicatorConformance):
         yield comm
         comm.close()
 
-    @pytest.mark.parametrize("collective", ["allreduce", "broadcast", "allgather_into_array"])
+    @pytest.mark.parametrize("collective", ["allreduce", "broadcast", "allgather", "alltoall"])
     def test_different_shapes_are_a_mismatch(self, comm: Communicator, collective: str) -> None:
         if comm.size == 1:
             pytest.skip("one rank agrees with itself")
-        root = (0,) if collective == "broadcast" else ()
+        x = np.zeros((1, 3 + (comm.rank == 0)))
+        arguments = {"broadcast": (x, 0), "alltoall": ([x] * comm.size,)}.get(collective, (x,))
         with pytest.raises(MismatchError, match="different collectives") as raised:
-            getattr(comm, collective)(np.zeros(3 + (comm.rank == 0)), *root)
-        assert "Original stack trace" not in str(raised.value)
+            getattr(comm, collective)(*arguments)
+        assert "\n" not in str(raised.value)

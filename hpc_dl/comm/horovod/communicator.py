@@ -319,16 +319,22 @@ class HorovodCommunicator(BaseCommunicator):
         # Horovod exchanges the counts itself, but must not be called without any data.
         if not self._allgather_into_array(np.array([rows.any()], np.uint8)).any():
             return [np.empty((0, *shape), dtype) for _ in parts]
-        name = self._name("alltoall")
         if row_bytes == 0:
             sent = rows.view(np.uint8).reshape(self.size, -1)
-            counts, _ = self._binding.alltoall(sent, np.ones_like(rows), name, self._group)
+            counts, _ = self._exchange_rows(sent, np.ones_like(rows))
             rows = np.ascontiguousarray(counts).reshape(-1).view(np.int32)
             return [np.empty((int(n), *shape), dtype) for n in rows]
         sent = np.concatenate(parts).reshape(-1).view(np.uint8).reshape(-1, row_bytes)
-        incoming, received = self._binding.alltoall(sent, rows, name, self._group)
+        incoming, received = self._exchange_rows(sent, rows)
         whole = np.ascontiguousarray(incoming).reshape(-1).view(dtype).reshape(-1, *shape)
         return np.split(whole, np.cumsum(received)[:-1])
+
+    def _exchange_rows(self, sent: Array, rows: Array) -> tuple[Array, Array]:
+        try:
+            return self._binding.alltoall(sent, rows, self._name("alltoall"), self._group)
+        except Exception as error:
+            self._raise_if_mismatch(error)
+            raise
 
     def _allgather_into_array(self, row: Array) -> Array:
         sent = row.view(np.uint8).reshape(1, -1)
@@ -360,9 +366,10 @@ class HorovodCommunicator(BaseCommunicator):
             raise
 
     def _raise_if_mismatch(self, error: Exception) -> None:
-        text = getattr(error, "message", str(error))  # TensorFlow's `str` appends a stack.
-        if "Mismatched" in text or "mismatched" in text:
-            raise MismatchError(f"ranks called different collectives: {text}") from error
+        text = str(error)
+        for line in text.splitlines():  # TensorFlow puts stacks around Horovod's sentence.
+            if "Mismatched" in line:
+                raise MismatchError(f"ranks called different collectives: {line}") from error
         if "has been shut down" in text:
             raise MismatchError(
                 f"another rank ended the program or called shutdown(), while rank {self.rank} "

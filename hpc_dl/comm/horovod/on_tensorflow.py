@@ -98,9 +98,10 @@ def _session_config(uses_gpu: bool) -> Any:
     """Return the settings of a session.
 
     Args:
-        uses_gpu: Place the operation as the script's graphs do. A rank that has joined answers all
-            reductions on the device of its ``join``, including those of the gradients. Other
-            operations stay on the CPU, so that ``init`` can run them before a GPU is selected.
+        uses_gpu: Place the operation as the script's graphs do. A rank that has joined
+            contributes its zeros on the device of its ``join``, which must be that of the
+            gradients. Other operations stay on the CPU, so that ``init`` can run them before a GPU
+            is selected.
     """
     if uses_gpu:
         # The session fixes the settings of the GPUs. With the eager context initialized as well,

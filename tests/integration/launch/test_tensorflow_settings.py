@@ -1,4 +1,4 @@
-"""A script can configure TensorFlow after ``init``, even with the one thread of a one-core rank."""
+"""``init`` leaves TensorFlow's devices open, and collectives need only one inter-op thread."""
 
 from pathlib import Path
 
