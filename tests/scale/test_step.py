@@ -65,10 +65,8 @@ def test_an_alltoall_over_horovod_gathers_one_byte_per_rank(size):
     comm = SimpleNamespace(
         size=size,
         rank=0,
-        _group=None,
-        _name=str,
         _allgather_into_array=mirror.allgather_into_array,
-        _binding=SimpleNamespace(alltoall=lambda x, rows, name, group: (x, rows)),
+        _exchange_rows=lambda x, rows: (x, rows),
     )
     received = HorovodCommunicator._alltoall(comm, list(np.arange(size)[:, None]))
     np.testing.assert_array_equal(np.concatenate(received), np.arange(size))
