@@ -180,7 +180,7 @@ def test_bad_batches_and_inexact_losses_are_reported(warned):
     if hvd.size() == 1:
         return
     for evaluated in (whole, [whole, whole]):
-        with pytest.raises(MismatchError, match=r"while others called evaluate\(\)"):
+        with pytest.raises(MismatchError, match=r"evaluate\(loader\)"):
             model.step(whole) if hvd.rank() else model.evaluate(evaluated)
     hvd.parallelize(Net(mean if hvd.rank() else several)).step(whole)
     assert "the ranks' losses consist of different means" in warned()
