@@ -76,9 +76,9 @@ bench-sharded-nodes: .venv/stamp-all  ## traffic between nodes under HSDP (root)
 
 bench-mesh: .venv/stamp-all  ## hvd.parallelize: accuracy on 4 and 8 ranks, memory, step time, a 70B layout
 	$(PYTHON) benchmarks/fine_tuning.py
-	$(PYTHON) tools/run_parallel.py --all --sizes 4,8 --comm torch -s -k three_steps \
+	$(PYTHON) -m pytest --ranks=4,8 --device=cpu --comm=torch -s -k three_steps \
 	    tests/parallel/test_torch_mesh_models.py
-	HPC_DL_TEST_DEVICE_COUNT=8 $(PYTHON) tools/run_parallel.py --all --sizes 4,8 --device sim -s -k three_steps \
+	HPC_DL_TEST_DEVICE_COUNT=8 $(PYTHON) -m pytest --suite=all --ranks=4,8 --device=sim -s -k three_steps \
 	    tests/parallel/test_torch_mesh_models.py
 	$(HPC_DL) launch -n 2 benchmarks/mesh.py load
 	$(HPC_DL) launch -n 2 benchmarks/mesh.py step

@@ -1,6 +1,5 @@
 #!/bin/sh
 # Install what tests/cluster needs, if it is not there: as root on Debian, or on its relatives.
-# Where that fails, print why; the tests then skip with this reason.
 set -u
 if found=$(command -v slurmctld) && ! { [ "$found" = /usr/sbin/slurmctld ] && dpkg -s slurm-wlm; }; then
     exit 0  # the tests use the Slurm on PATH
@@ -11,12 +10,9 @@ if dpkg -s $packages || [ "$(id -u)" != 0 ] || ! command -v apt-get; then
     exit 0
 fi >/dev/null 2>&1
 export DEBIAN_FRONTEND=noninteractive
-said=$(mktemp)
 install() {
-    timeout 900 apt-get -qq -o Acquire::http::Timeout=30 -o DPkg::Lock::Timeout=300 "$@" >"$said" 2>&1
+    timeout 900 apt-get -qq -o Acquire::http::Timeout=30 -o DPkg::Lock::Timeout=300 "$@" >/dev/null
 }
 install update  # one source that is broken does not matter if the others have what is needed
 # shellcheck disable=SC2086
-install install --no-install-recommends $packages ||
-    echo "Slurm cannot be installed: $(grep . "$said" | tail -n 1)"
-rm -f "$said"
+install install --no-install-recommends $packages

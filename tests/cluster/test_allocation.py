@@ -8,6 +8,8 @@ from pathlib import Path
 import pytest
 from slurm_cluster import Cluster
 
+pytestmark = [pytest.mark.system, pytest.mark.needs("slurm")]
+
 LAUNCH = (sys.executable, "-m", "hpc_dl.cli", "launch", "--allocation")
 
 POSITION = """

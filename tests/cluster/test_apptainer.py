@@ -18,6 +18,7 @@ from waiting import wait_until
 
 pytestmark = [
     pytest.mark.slow,
+    pytest.mark.needs("slurm"),
     pytest.mark.skipif(
         shutil.which("apptainer") is None,
         reason="no apptainer on PATH; conda-forge has one, see CONTRIBUTING.md",

@@ -12,6 +12,8 @@ from waiting import wait_until
 
 from hpc_dl.checkpoint import Store
 
+pytestmark = [pytest.mark.system, pytest.mark.needs("slurm")]
+
 #: Prints its cores. Member 1 is killed once all have, and the others wait for its replacement.
 BINDING = """\
 import os, signal

@@ -11,6 +11,8 @@ from waiting import wait_until
 
 from hpc_dl.launch.slurm import record
 
+pytestmark = [pytest.mark.system, pytest.mark.needs("slurm")]
+
 PLAIN = ("--nodes", 2, "--set", "preflight=false", "--run-dir", "run")
 #: Answers a stop signal with exit code 0, and finishes in its second start.
 POLITE = """\

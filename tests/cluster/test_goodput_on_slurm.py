@@ -9,6 +9,8 @@ from slurm_cluster import Cluster
 
 from hpc_dl.launch.slurm.record import history
 
+pytestmark = [pytest.mark.system, pytest.mark.needs("slurm")]
+
 #: Saves after step 2, asks to be requeued after step 4, and finishes after step 6.
 SCRIPT = """\
 import os, sys, time, torch, torch.distributed as dist

@@ -21,7 +21,7 @@ from own_scripts import OTHERS, PYTORCH
 from slurm_cluster import ROOT, TIMEOUT, Cluster
 from waiting import wait_until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.needs("slurm")]
 
 LAUNCHERS = ("launch", "launch --hosts", "submit, mpirun", "submit, srun")
 PLAIN = ("--nodes", 2, "--set", "preflight=false", "--run-dir", "run", "--mem", "8G")

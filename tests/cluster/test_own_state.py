@@ -11,7 +11,7 @@ from disturbances import log_of
 from slurm_cluster import TIMEOUT, Cluster
 from waiting import wait_until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.needs("slurm")]
 
 PLAIN = ("--nodes=2", "--set=preflight=false")
 #: Trains until it is stopped, and in a later start for as many steps as its last argument says.

@@ -6,6 +6,8 @@ import pytest
 from failing_training import add_nvidia_smi
 from slurm_cluster import Cluster
 
+pytestmark = [pytest.mark.system, pytest.mark.needs("slurm")]
+
 HELLO = "from mpi4py import MPI\nprint('trained on', MPI.Get_processor_name(), flush=True)\n"
 
 

@@ -12,7 +12,7 @@ from slurm_cluster import Cluster
 
 from hpc_dl.health.restarts import read_restarts
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.needs("slurm")]
 
 
 def submit(cluster: Cluster, folder: Path, fault: str, *options: object) -> tuple[int, str]:

@@ -20,6 +20,8 @@ from disturbances import (
 from slurm_cluster import DIGITS, TIMEOUT, Cluster
 from waiting import wait_until
 
+pytestmark = [pytest.mark.system, pytest.mark.needs("slurm")]
+
 SLOWLY = Path(__file__).with_name("slowly.py")
 #: Runs on until it is preempted; the second time it finishes.
 PREEMPTED = """\

@@ -11,7 +11,7 @@ from disturbances import log_of, wait_for_the_end
 from slurm_cluster import TIMEOUT, Cluster
 from waiting import wait_until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.needs("slurm")]
 
 PLAIN = ("--set", "preflight=false", "--mem", "8G")
 #: Trains until it is told to stop, or the file `enough` exists. The file `slow` names a slow node.

@@ -8,6 +8,8 @@ import pytest
 from slurm_cluster import Cluster
 from slurm_scripts import GOLDEN, names, script
 
+pytestmark = [pytest.mark.system, pytest.mark.needs("slurm")]
+
 
 @pytest.mark.skipif(shutil.which("shellcheck") is None, reason="shellcheck is not installed")
 def test_shellcheck_finds_nothing() -> None:

@@ -12,6 +12,8 @@ from waiting import wait_until
 
 from hpc_dl.launch.slurm import jobs, record
 
+pytestmark = [pytest.mark.system, pytest.mark.needs("slurm")]
+
 PLAIN = ("--set=preflight=false", "--run-dir=run")
 #: Saves when it is asked to stop. Once the file `code` exists, it exits with that code.
 PREEMPTED = """\

@@ -19,6 +19,8 @@ from waiting import wait_until
 
 from hpc_dl.launch.processes import process_environments
 
+pytestmark = [pytest.mark.system, pytest.mark.needs("slurm")]
+
 #: Writes what it sees. The file `plan` has a word for each start: what it does then.
 SCRIPT = """\
 import json, os, socket, subprocess, sys, time

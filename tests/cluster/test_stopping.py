@@ -13,6 +13,8 @@ from waiting import wait_until
 
 from hpc_dl.launch.slurm import record
 
+pytestmark = [pytest.mark.system, pytest.mark.needs("slurm")]
+
 #: Prints how often it has received the request, and whether its child has survived that.
 COUNTS = """\
 import os, signal, subprocess, sys, time

@@ -8,6 +8,8 @@ import pytest
 from disturbances import TRAINING, log_of
 from slurm_cluster import Cluster
 
+pytestmark = [pytest.mark.system, pytest.mark.needs("slurm")]
+
 TWO_BY_TWO = ("--nodes", 2, "--tasks-per-node", 2, "--time", "00:10:00")
 
 #: Says how large its world is, and returns the exit code that it is given.

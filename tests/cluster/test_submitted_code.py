@@ -10,6 +10,8 @@ from waiting import wait_until
 
 from hpc_dl.launch.slurm import record
 
+pytestmark = [pytest.mark.system, pytest.mark.needs("slurm")]
+
 QUICK = ("--run-dir", "run", "--set", "preflight=false")
 #: Prints its version, that of its configuration, its world size and its arguments.
 TRAIN = """\

@@ -3,7 +3,10 @@
 import csv
 from pathlib import Path
 
+import pytest
 from slurm_cluster import ROOT, Cluster
+
+pytestmark = [pytest.mark.system, pytest.mark.needs("slurm")]
 
 #: Asks once to be started again, and ends well the second time.
 TWICE = """\

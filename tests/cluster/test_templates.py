@@ -3,7 +3,10 @@
 import sys
 from pathlib import Path
 
+import pytest
 from slurm_cluster import Cluster
+
+pytestmark = [pytest.mark.system, pytest.mark.needs("slurm")]
 
 HELLO = """\
 import os

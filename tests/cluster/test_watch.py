@@ -5,9 +5,12 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
 from disturbances import TRAINING, hold, log_of
 from slurm_cluster import TIMEOUT, Cluster
 from waiting import wait_until
+
+pytestmark = [pytest.mark.system, pytest.mark.needs("slurm")]
 
 PLAIN = ("--set", "preflight=false")
 

@@ -5,6 +5,8 @@ import sys
 
 import pytest
 
+pytestmark = [pytest.mark.system, pytest.mark.needs("mock_gpus")]
+
 SLOW = pytest.mark.slow
 SCRIPT = """
 import os

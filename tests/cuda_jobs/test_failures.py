@@ -5,6 +5,8 @@ import re
 
 import pytest
 
+pytestmark = [pytest.mark.system, pytest.mark.needs("mock_gpus")]
+
 SLOW = pytest.mark.slow
 START = """
 import os, time

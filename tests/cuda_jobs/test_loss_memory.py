@@ -5,6 +5,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = [pytest.mark.system, pytest.mark.needs("mock_gpus")]
+
 
 @pytest.mark.slow
 def test_the_chunked_loss_takes_at_most_a_quarter(hpc_dl):

@@ -5,7 +5,8 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = pytest.mark.unmodified_torch
+pytestmark = [pytest.mark.system, pytest.mark.needs("mock_gpus")]
+
 
 #: The most MiB that a compiled step may take. DDP with bucket views takes 220.
 PEAKS = {"DistributedOptimizer": 220.5, "ZeRO-1": 200.5, "ZeRO-2": 200.5}

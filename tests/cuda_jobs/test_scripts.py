@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = [pytest.mark.system, pytest.mark.needs("mock_gpus")]
+
 SLOW = pytest.mark.slow
 ROOT = Path(__file__).parents[2]
 

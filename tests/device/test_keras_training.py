@@ -14,7 +14,10 @@ from hpc_dl.sync.rank_state import CHOICE_KEY
 from hpc_dl.sync.zero import partition as division
 
 # Keras' own variables on torch, with NumPy 2.
-pytestmark = pytest.mark.filterwarnings("ignore:__array__ implementation:DeprecationWarning")
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.filterwarnings("ignore:__array__ implementation:DeprecationWarning"),
+]
 
 WIDTH = 160
 

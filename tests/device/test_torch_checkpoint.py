@@ -12,6 +12,8 @@ from hpc_dl.checkpoint import snapshot as device_state
 from hpc_dl.checkpoint.parts import generators
 from hpc_dl.checkpoint.snapshot import PinnedBuffer, device_digests
 
+pytestmark = pytest.mark.system
+
 MIB = 1 << 20
 
 

@@ -7,6 +7,8 @@ import torch
 from hpc_dl.compress import make
 from hpc_dl.compress.device import Shard, kernels_of
 
+pytestmark = pytest.mark.system
+
 CODECS = (
     "onebit",
     "int8",

@@ -17,6 +17,8 @@ from hpc_dl.errors import LaunchError, MismatchError, UnsupportedError
 from hpc_dl.testing.conformance.suite import ALL, BOOL, COMPLEX, expected, inputs, values
 from hpc_dl.world import current
 
+pytestmark = pytest.mark.system
+
 THROUGH_HOST = ("torch:backend=gloo", "mpi:cuda=stage")
 
 

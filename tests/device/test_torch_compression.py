@@ -29,6 +29,8 @@ from hpc_dl.sync.step_monitor import StepMonitor, time_links
 from hpc_dl.torch.ddp import reducer as ddp
 from hpc_dl.world import current
 
+pytestmark = pytest.mark.system
+
 SHAPES = ((180, 96), (180,), (90, 200), (130, 130))
 MAIN = ("int8:error_feedback=fp32", "powersgd:rank=2", "topk:ratio=0.05")
 OTHERS = ("int4", "fp8", "onebit", "signsgd", "dgc:ratio=0.05", "bf16:error_feedback=int8")

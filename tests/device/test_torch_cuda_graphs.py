@@ -15,6 +15,8 @@ from hpc_dl.checkpoint import Checkpointer
 from hpc_dl.checkpoint.snapshot import PinnedBuffer
 from hpc_dl.errors import UnsupportedError
 
+pytestmark = pytest.mark.system
+
 
 @pytest.fixture(autouse=True)
 def _world(device):

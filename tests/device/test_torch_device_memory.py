@@ -7,6 +7,8 @@ import torch
 
 from hpc_dl.health.memory_usage import device_memory
 
+pytestmark = pytest.mark.system
+
 
 def test_the_reserved_memory_is_reported(device):
     if device.type == "cpu":

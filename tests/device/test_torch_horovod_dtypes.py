@@ -9,6 +9,8 @@ from hpc_dl.comm import Op
 from hpc_dl.comm.horovod.communicator import HorovodCommunicator
 from hpc_dl.errors import LaunchError
 
+pytestmark = pytest.mark.system
+
 
 class OneRankBinding:
     """Takes the dtypes for which Horovod 0.28 has CUDA functions (horovod/torch/mpi_ops_v2.cc)."""

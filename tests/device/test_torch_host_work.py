@@ -17,6 +17,8 @@ import hpc_dl
 import hpc_dl.torch as hvd
 from hpc_dl.checkpoint import Checkpointer
 
+pytestmark = pytest.mark.system
+
 PACKAGE = str(Path(hpc_dl.__file__).parent)
 TRANSPORTS = str(Path(PACKAGE, "comm")) + os.sep
 OPTIONS = {"fp16": {"compression": "fp16"}, "zero": {"shard": "optimizer"}}

@@ -15,6 +15,8 @@ from hpc_dl.jobs.models.gpt_torch import Block, Sizes
 from hpc_dl.jobs.training.compute_torch import compile_blocks
 from hpc_dl.jobs.training.device_batches import DeviceReader
 
+pytestmark = pytest.mark.system
+
 
 @pytest.fixture(scope="module", autouse=True)
 def _initialized(device):

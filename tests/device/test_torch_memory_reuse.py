@@ -12,6 +12,8 @@ from waiting import is_freed
 import hpc_dl.torch as hvd
 from hpc_dl.world import current
 
+pytestmark = pytest.mark.system
+
 OPTIONS = [
     {},
     {"compression": "fp16"},

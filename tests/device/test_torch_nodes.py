@@ -11,6 +11,8 @@ from torch.distributed.fsdp import MixedPrecisionPolicy
 import hpc_dl.torch as hvd
 from hpc_dl.compress import only
 
+pytestmark = pytest.mark.system
+
 
 @pytest.fixture(autouse=True, scope="module")
 def _world():

@@ -7,6 +7,8 @@ from torch import nn
 import hpc_dl.torch as hvd
 from hpc_dl.errors import OptionError
 
+pytestmark = pytest.mark.system
+
 
 @pytest.fixture(autouse=True, scope="module")
 def _world():

@@ -10,6 +10,8 @@ import hpc_dl.torch as hvd
 from hpc_dl.checkpoint import Checkpointer
 from hpc_dl.checkpoint.local_gradients import LocalGradients
 
+pytestmark = pytest.mark.system
+
 
 def make(device):
     hvd.init()

@@ -12,6 +12,8 @@ from hpc_dl.errors import MismatchError
 from hpc_dl.torch.zero import device_layout, reduce_scatter
 from hpc_dl.world import current
 
+pytestmark = pytest.mark.system
+
 STEPS = 2
 
 

@@ -13,6 +13,8 @@ import simulator
 import torch
 from torch import nn
 
+pytestmark = pytest.mark.system
+
 simulated = pytest.mark.skipif(not simulator.is_installed(), reason="tests the simulator itself")
 
 

@@ -16,6 +16,8 @@ from hpc_dl.strategies.periodic import Periodic
 from hpc_dl.sync import chunks, reducer
 from hpc_dl.sync import reducer_cache as reducers
 
+pytestmark = pytest.mark.system
+
 ON_DEVICE = [
     "local_sgd:every=2",
     "post_local:every=2,start=1",

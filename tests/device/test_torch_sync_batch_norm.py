@@ -10,6 +10,8 @@ import hpc_dl.torch as hvd
 from hpc_dl.torch import sync_batch_norm as device_batch_norm
 from hpc_dl.world import current
 
+pytestmark = pytest.mark.system
+
 
 @pytest.fixture(params=["fused", "unfused"])
 def kernels(request, device, monkeypatch):

@@ -16,7 +16,8 @@ COLUMNS = ("plain", "compiled", "shard", "compression", "diloco", "resumed", "re
 TIMEOUT = 900
 
 pytestmark = [
-    pytest.mark.unmodified_torch,
+    pytest.mark.system,
+    pytest.mark.needs("ecosystem"),
     pytest.mark.skipif(not importlib.util.find_spec("e3nn"), reason="run make test-ecosystem"),
     pytest.mark.timeout(4 * TIMEOUT),
 ]

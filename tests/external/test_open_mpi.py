@@ -13,6 +13,8 @@ import pytest
 
 from hpc_dl.launch.mpirun import find_mpirun
 
+pytestmark = pytest.mark.system
+
 Environment = dict[str, str]
 
 #: The schedulers start a program with the job's GPU on that node. Only blaunch uses a shell.

@@ -22,6 +22,8 @@ import psutil
 import pytest
 from waiting import wait_until
 
+pytestmark = [pytest.mark.system, pytest.mark.needs("trackers")]
+
 if not all(map(importlib.util.find_spec, ("tensorboard", "mlflow", "wandb"))):
     pytest.skip("run `make test-external`, which installs the trackers", allow_module_level=True)
 

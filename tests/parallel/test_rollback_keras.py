@@ -8,7 +8,6 @@ import hpc_dl.keras as hvd
 from hpc_dl.checkpoint import Checkpointer
 
 pytestmark = [
-    pytest.mark.system,
     pytest.mark.slow,
     pytest.mark.filterwarnings("ignore:__array__ implementation:DeprecationWarning"),
 ]

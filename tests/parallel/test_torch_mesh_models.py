@@ -15,7 +15,7 @@ from hpc_dl.checkpoint import Checkpointer
 from hpc_dl.compress import only
 from hpc_dl.errors import OptionError
 
-pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 #: Pipeline, tensor and shard, by world size. Each resumes the checkpoint of the one before it.
 LAYOUTS = {

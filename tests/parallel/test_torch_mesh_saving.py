@@ -14,9 +14,9 @@ import hpc_dl.torch as hvd
 from hpc_dl.checkpoint import Checkpointer, CheckpointError
 from hpc_dl.errors import OptionError, UnsupportedError
 
+# imports Transformers
 pytestmark = [
-    pytest.mark.system,
-    pytest.mark.slow,  # imports Transformers
+    pytest.mark.slow,
     pytest.mark.timeout(900),
     pytest.mark.filterwarnings("ignore::UserWarning:peft"),
 ]

@@ -32,6 +32,8 @@ from hpc_dl.world import Group
 from scale.harness import PER_NODE, SIZES, MirrorCommunicator, measured, threaded_world
 from scale.phases_checkpoint import TENSORS, read_own_boxes, save_twice
 
+pytestmark = pytest.mark.system
+
 GOLDEN = Path(__file__).parents[1] / "golden"
 WEIGHTS = np.arange(40_000, dtype=np.float32)
 TABLE = np.arange(768 * 2).reshape(768, 2)

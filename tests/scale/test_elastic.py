@@ -31,6 +31,8 @@ from hpc_dl.testing.members import MemberOnNode, run_members
 from scale.harness import PER_NODE, SIZES, MirrorCommunicator, measured
 from scale.phases_elastic import simulated_job
 
+pytestmark = pytest.mark.system
+
 
 @pytest.mark.parametrize("size", SIZES)
 def test_a_membership_change_costs_the_roster_two_messages_per_node(size):

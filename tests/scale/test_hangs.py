@@ -9,6 +9,8 @@ from hpc_dl.core.resources import raise_open_file_limit
 from hpc_dl.health.coordinator import MAX_STATUS_RATE
 from scale.harness import PER_NODE, measured
 
+pytestmark = pytest.mark.system
+
 
 @pytest.mark.parametrize("size", [64, pytest.param(8192, marks=pytest.mark.slow)])
 def test_one_hung_rank_among_many(tmp_path: Path, size: int) -> None:

@@ -1,8 +1,12 @@
 """``hvd.mesh`` in a large job: a constant number of collectives, and work linear in its size."""
 
+import pytest
+
 from hpc_dl.comm import Choice
 from hpc_dl.world import World, process_mesh
 from scale.harness import MirrorCommunicator, measured, node_of
+
+pytestmark = pytest.mark.system
 
 
 def test_a_mesh_takes_three_splits_and_linear_work(monkeypatch):

@@ -37,6 +37,8 @@ from scale.phases_monitor import (
     write_heartbeats,
 )
 
+pytestmark = pytest.mark.system
+
 #: Enough real ranks to take the paths of large groups.
 RANKS = 18
 

@@ -11,6 +11,8 @@ from hpc_dl.cli.checks.binding import CoreBinding
 from hpc_dl.cli.checks.nodes import RankReport
 from scale.harness import PER_NODE, measured, node_of
 
+pytestmark = pytest.mark.system
+
 
 def mirror(rank, size):
     """Return a communicator on which every rank contributes what this one does."""

@@ -20,6 +20,8 @@ from hpc_dl.launch import members
 from hpc_dl.testing.members import MemberKilled, run_elastic_members
 from scale.harness import ranks_on_nodes
 
+pytestmark = pytest.mark.system
+
 ROW = np.array([3, 5], np.int64)
 
 

@@ -13,6 +13,8 @@ from hpc_dl.testing.hosts import Hosts, unavailable
 from scale import phases_start, real_rank
 from scale.harness import node_of
 
+pytestmark = pytest.mark.system
+
 TESTS = Path(__file__).parents[1]
 PER_NODE, TIMEOUT = 4, 900
 
@@ -29,7 +31,7 @@ def run(nodes, directory):
                 "MASTER_ADDR": hosts.address(0),
                 "MASTER_PORT": "29533",
                 "OMP_NUM_THREADS": "1",
-                "PYTHONPATH": f"{TESTS}:{TESTS / 'support'}:{TESTS / 'support/quick_start'}",
+                "PYTHONPATH": f"{TESTS}:{TESTS / 'support'}",
             },
         )
         assert launch(request, sys.stdout.buffer, sys.stderr.buffer).code == 0

@@ -30,6 +30,8 @@ from scale.harness import (
     roles,
 )
 
+pytestmark = pytest.mark.system
+
 
 def announce_others(store, rank, size):
     """Make the store calls that the other ranks make in ``JobRanks``."""

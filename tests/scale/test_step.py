@@ -17,6 +17,8 @@ from hpc_dl.torch.parameters import from_rank_0
 from scale.harness import SIZES, MirrorCommunicator, measured
 from scale.phases_step import MODES, step
 
+pytestmark = pytest.mark.system
+
 
 @pytest.mark.parametrize("mode", MODES)
 def test_a_step_costs_the_same_at_any_size(mode):

@@ -15,6 +15,8 @@ from hpc_dl.testing.conformance import CommunicatorConformance
 from hpc_dl.world import CallSignature, Group
 from scale.harness import SIZES, MirrorCommunicator, node_of, threaded_world
 
+pytestmark = pytest.mark.system
+
 SIZE = 256
 
 

@@ -17,6 +17,8 @@ from hpc_dl.sync.zero.reduce_scatter import OwnRows, RowReduction
 from hpc_dl.world import Group
 from scale.harness import SIZES, MirrorCommunicator, measured, node_of
 
+pytestmark = pytest.mark.system
+
 SHAPE = 8192, 128
 
 

@@ -22,7 +22,7 @@ PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").r
 #: Seconds for a launch, in which some thirty scripts may run in turn beside other tests.
 TIMEOUT = 600
 
-pytestmark = [pytest.mark.timeout(TIMEOUT + 60), pytest.mark.unmodified_torch]
+pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun"), pytest.mark.timeout(TIMEOUT + 60)]
 
 LANGUAGES = {"sh", "python", "text"}
 

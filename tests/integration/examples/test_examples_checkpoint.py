@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
+
 EXAMPLES = Path(__file__).parents[3] / "examples" / "checkpoint"
 TIMEOUT = 240
 

@@ -8,6 +8,8 @@ import in_turn
 import pytest
 from in_turn import Script
 
+pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
+
 EXAMPLES = Path(__file__).parents[3] / "examples" / "compression"
 TIMEOUT = 280
 

@@ -6,6 +6,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
+
 SCRIPT = Path(__file__).parents[3] / "examples" / "data" / "resume.py"
 TIMEOUT = 180
 

@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
+
 EXAMPLES = Path(__file__).parents[3] / "examples" / "elastic"
 TIMEOUT = 180
 #: For each example, an edit that makes it train until a new rank is admitted.

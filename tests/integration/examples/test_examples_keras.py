@@ -11,6 +11,8 @@ from in_turn import Script
 
 from hpc_dl.comm.choice import installed_horovod
 
+pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
+
 ROOT = Path(__file__).parents[3]
 EXAMPLES = ROOT / "examples"
 TIMEOUT = 280

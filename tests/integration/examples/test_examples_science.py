@@ -19,7 +19,7 @@ torch = pytest.importorskip("torch")
 
 FOLDER = Path(__file__).parents[3] / "examples" / "science"
 TIMEOUT, CLUSTERS = 240, 96
-pytestmark = pytest.mark.timeout(3 * TIMEOUT)
+pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun"), pytest.mark.timeout(3 * TIMEOUT)]
 
 
 @pytest.fixture

@@ -17,7 +17,7 @@ TIMEOUT = 600
 #: Scripts that know nothing of their launcher.
 OWN = (*own_scripts.PYTORCH, "jax")
 
-pytestmark = pytest.mark.timeout(TIMEOUT + 60)
+pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun"), pytest.mark.timeout(TIMEOUT + 60)]
 
 
 def last_accuracy(output: str) -> float:

@@ -7,6 +7,8 @@ import numpy as np
 import pytest
 from in_turn import Script
 
+pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
+
 TIMEOUT = 280
 TRAIN = """
 import sys

@@ -10,6 +10,8 @@ import in_turn
 import pytest
 from in_turn import Script
 
+pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
+
 SUPPORT = Path(__file__).parents[2] / "support"
 DIFFERENTIAL, ACROSS_RANKS = SUPPORT / "keras_differential.py", SUPPORT / "keras_across_ranks.py"
 VARIABLES = {

@@ -17,7 +17,7 @@ ROOT = Path(__file__).parents[3]
 EXAMPLE = ROOT / "examples" / "plugin"
 TIMEOUT = 240
 
-pytestmark = pytest.mark.timeout(TIMEOUT + 60)
+pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun"), pytest.mark.timeout(TIMEOUT + 60)]
 
 
 def install(source: Path, site: Path) -> None:

@@ -11,6 +11,8 @@ from browser import chromium
 
 from hpc_dl.cli import main
 
+pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
+
 ROOT = Path(__file__).parents[3]
 #: Builds the site, and fails if that has imported a framework.
 BUILD = """

@@ -5,6 +5,8 @@ from pathlib import Path
 import in_turn
 import pytest
 
+pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
+
 TIMEOUT = 600
 
 

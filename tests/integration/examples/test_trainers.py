@@ -8,6 +8,8 @@ import in_turn
 import pytest
 from in_turn import Script
 
+pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
+
 HERE = Path(__file__).parent
 DISTILGPT2 = HERE.parents[2] / "examples" / "torch" / "distilgpt2.py"
 DIFFERENTIAL = HERE.parents[1] / "support" / "lightning_differential.py"

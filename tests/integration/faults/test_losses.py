@@ -5,6 +5,8 @@ from pathlib import Path
 import pytest
 from losses import TIMEOUT, check, run
 
+pytestmark = pytest.mark.system
+
 
 @pytest.mark.timeout(TIMEOUT)
 def test_the_second_rank_ends_the_training(tmp_path: Path) -> None:

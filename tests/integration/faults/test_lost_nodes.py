@@ -10,6 +10,8 @@ from checkpoints import fork
 from disk import Fault, FaultyDisk
 from thread_cluster import Cluster, check
 
+pytestmark = pytest.mark.system
+
 
 @pytest.mark.parametrize("at", range(30, 130, 7))
 def test_all_nodes_are_killed_during_a_save_and_one_is_lost(tmp_path: Path, at: int) -> None:

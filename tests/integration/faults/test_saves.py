@@ -10,6 +10,8 @@ import pytest
 from disk import Fault
 from saving import KINDS, Ground, check
 
+pytestmark = pytest.mark.system
+
 #: One of so many faults is tried here; of each kind at other moments.
 SAMPLE = 7
 

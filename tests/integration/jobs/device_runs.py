@@ -31,7 +31,10 @@ def accelerator_environment(device: str | None) -> dict[str, str]:
     """Return the variables with which ranks compute on ``"sim"``, ``"gpu"`` or (None) the CPU."""
     if device == "sim":
         build.library()
-        path = [str(ROOT / "tests" / "support" / "quick_start"), os.environ.get("PYTHONPATH", "")]
+        path = [
+            str(ROOT / "tests" / "support" / "simulator" / "startup"),
+            os.environ.get("PYTHONPATH", ""),
+        ]
         return {simulator.DEVICE: device, "PYTHONPATH": os.pathsep.join(filter(None, path))}
     hidden = ("CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES") if device is None else ()
     return {simulator.DEVICE: device or "", **dict.fromkeys(hidden, "")}

@@ -12,6 +12,8 @@ from job_runs import FRAMEWORKS, ROOT, TIMEOUT, Finished
 from hpc_dl.jobs import digits
 from hpc_dl.observe import read_metrics
 
+pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
+
 UNEVEN = Path(__file__).with_name("uneven.py")
 
 

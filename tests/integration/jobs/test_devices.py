@@ -24,7 +24,12 @@ from job_runs import ROOT, TIMEOUT, Finished
 
 pytest.importorskip("torch")
 pytest.importorskip("sklearn")
-pytestmark = pytest.mark.timeout(6 * TIMEOUT)
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.needs("mpirun"),
+    pytest.mark.accelerator,
+    pytest.mark.timeout(6 * TIMEOUT),
+]
 
 JOBS = (pytest.param("resnet50", marks=pytest.mark.slow), "language")
 SIDE, BATCH, CONTEXT = 32, 2, 16
@@ -175,7 +180,6 @@ def test_a_pipeline_accumulates_in_bf16(tmp_path: Path, on_accelerator: dict[str
 
 @pytest.mark.slow
 @pytest.mark.parametrize("job", ["digits", "language"])
-@pytest.mark.unmodified_torch
 def test_a_compiled_job_trains_like_an_eager_one(
     job: str, tmp_path: Path, on_accelerator: dict[str, str]
 ) -> None:
@@ -206,7 +210,6 @@ def test_a_compiled_job_trains_like_an_eager_one(
 
 
 @pytest.mark.slow
-@pytest.mark.unmodified_torch
 def test_the_language_job_compiles_on_a_mesh_and_resumes_uncompiled(tmp_path: Path) -> None:
     setup, check = tmp_path / "setup.py", tmp_path / "check.py"
     setup.write_text("import torch\ntorch.compiler.set_default_backend('eager')\n")

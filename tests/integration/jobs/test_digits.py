@@ -13,7 +13,7 @@ from PIL import Image
 from hpc_dl.comm.choice import installed_horovod
 from hpc_dl.observe import read_metrics
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun"), pytest.mark.timeout(600)]
 
 #: Enough to learn the digits.
 EPOCHS = 5

@@ -16,7 +16,11 @@ from hpc_dl.strategies import make, names
 #: One job trains with all selected variants, and may take this much longer for each.
 SECONDS_PER_VARIANT = 40
 
-pytestmark = pytest.mark.timeout(TIMEOUT + SECONDS_PER_VARIANT * len(VARIANTS) + 60)
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.needs("mpirun"),
+    pytest.mark.timeout(TIMEOUT + SECONDS_PER_VARIANT * len(VARIANTS) + 60),
+]
 
 
 #: For each framework the variants that are not slow: one of each way to agree on a model. Unit

@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
+
 pytest.importorskip("torch")
 pytest.importorskip("sklearn")
 

@@ -20,7 +20,7 @@ from hpc_dl.observe import read_metrics
 
 torch = pytest.importorskip("torch")
 transformers = pytest.importorskip("transformers")
-pytestmark = pytest.mark.timeout(900)
+pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun"), pytest.mark.timeout(900)]
 
 EPOCHS, LR = 3, 0.01
 #: With 7 tokens of the template each, two examples fill a sequence of 32. The answers are uneven.

@@ -11,6 +11,8 @@ from hpc_dl.checkpoint.lock import Lock
 from hpc_dl.observe import read_metrics
 from hpc_dl.observe.divergence import read_divergence
 
+pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
+
 OPTIONS = ("--epochs", 2, "--checkpoint-every", 5, "--compression", "topk:ratio=0.05")
 SIGNALLED = Path(__file__).with_name("signalled.py")
 

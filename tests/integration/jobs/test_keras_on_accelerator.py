@@ -7,7 +7,12 @@ from device_runs import SAVED, STEPS
 from job_runs import TIMEOUT
 from test_devices import train_and_resume
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(6 * TIMEOUT)]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.needs("mpirun"),
+    pytest.mark.accelerator,
+    pytest.mark.timeout(6 * TIMEOUT),
+]
 
 
 @pytest.mark.parametrize("precision", ["bf16", "fp16"])

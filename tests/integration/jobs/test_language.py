@@ -24,6 +24,8 @@ from torch.nn.functional import cross_entropy  # noqa: E402
 
 from hpc_dl.jobs.training.gpt2_files import load_model, open_pretrained  # noqa: E402
 
+pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
+
 #: A model that learns the text in seconds.
 SMALL = ("--context", 16, "--layers", 2, "--width", 32, "--heads", 2, "--batch-size", 8)
 SENTENCE = "She sells sea shells by the sea shore. "

@@ -18,7 +18,7 @@ from hpc_dl.jobs.training.lora import LoraOptions
 
 torch = pytest.importorskip("torch")
 pytest.importorskip("peft")
-pytestmark = pytest.mark.timeout(900)
+pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun"), pytest.mark.timeout(900)]
 
 LORA = (*TUNE, "--lora", 2)
 TOKENS = torch.arange(12).reshape(2, 6)

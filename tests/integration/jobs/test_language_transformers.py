@@ -22,7 +22,7 @@ from hpc_dl.observe import read_metrics
 
 torch = pytest.importorskip("torch")
 transformers = pytest.importorskip("transformers")
-pytestmark = pytest.mark.timeout(900)
+pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun"), pytest.mark.timeout(900)]
 
 Runs = Mapping[str, Finished]
 CONTEXT, STEPS = 16, 3

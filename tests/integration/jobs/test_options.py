@@ -9,6 +9,8 @@ from click.testing import CliRunner
 from hpc_dl.jobs import digits, resnet50
 from hpc_dl.jobs.training.options import JobOptions, optimizer_momentum
 
+pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
+
 JOBS = [digits.main, resnet50.main]
 
 

@@ -8,6 +8,8 @@ from job_runs import TIMEOUT, RunJob
 
 from hpc_dl.observe import read_metrics
 
+pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
+
 STOPPED = Path(__file__).with_name("stopped")
 
 

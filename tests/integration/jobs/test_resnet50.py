@@ -15,7 +15,7 @@ from PIL import Image
 from hpc_dl.checkpoint.model_metadata import model_metadata
 from hpc_dl.observe import read_metrics
 
-pytestmark = pytest.mark.timeout(900)
+pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun"), pytest.mark.timeout(900)]
 
 
 @pytest.fixture(scope="module")

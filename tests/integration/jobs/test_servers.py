@@ -14,6 +14,8 @@ from waiting import wait_until
 from hpc_dl.core.launcher_env import ROSTER
 from hpc_dl.launch.processes import process_environments
 
+pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
+
 #: Three workers, and servers 3 and 4.
 RANKS, SERVERS = 3, 2
 

@@ -11,6 +11,8 @@ from launches import TIMEOUT, Launch
 
 from hpc_dl.core.launcher_env import AS_HOROVOD
 
+pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
+
 Write = Callable[..., Path]
 
 

@@ -7,6 +7,8 @@ import sys
 import pytest
 import simulator
 
+pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun"), pytest.mark.accelerator]
+
 TRAIN = """
 import os, sys
 

@@ -14,6 +14,8 @@ import pytest
 from differential_cases import CASES, PREAMBLE, Case
 from launches import TIMEOUT
 
+pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
+
 HERE = Path(__file__).parent
 DOCS = HERE.parents[2] / "docs" / "reference" / "launchers.md"
 

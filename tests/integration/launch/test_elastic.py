@@ -13,6 +13,8 @@ from launches import TIMEOUT, Launch, Start, command, lend_hosts
 from hpc_dl.comm.tcp.roster import CONNECTION_BROKEN
 from hpc_dl.testing.hosts import Hosts
 
+pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
+
 #: Counts steps on all ranks; tests put what they do into it.
 STEPS = """
 import signal

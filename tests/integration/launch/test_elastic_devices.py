@@ -6,6 +6,8 @@ import pytest
 import simulator
 from launches import TIMEOUT, Launch
 
+pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun"), pytest.mark.accelerator]
+
 SLOW = pytest.mark.slow
 #: Trains the same model on the accelerator and on the CPU.
 TRAINING = """

@@ -24,6 +24,8 @@ from hpc_dl.launch.job import START_ATTEMPTS
 from hpc_dl.launch.mpirun import find_mpirun
 from hpc_dl.testing.hosts import Hosts
 
+pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
+
 HELLO = """
 import socket
 from mpi4py import MPI

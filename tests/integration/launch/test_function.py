@@ -5,6 +5,8 @@ import pytest
 import hpc_dl
 from hpc_dl.errors import LaunchError, OptionError
 
+pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
+
 
 def test_the_results_of_all_ranks_are_returned() -> None:
     def work(x: int, add: int = 0) -> tuple[int, int, int]:

@@ -11,6 +11,8 @@ from hpc_dl.cli import main
 from hpc_dl.health.goodput import find_lost_work
 from hpc_dl.health.ledger import read_ledgers
 
+pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
+
 #: Each script saves after steps 4 and 8, and is killed once after step 6.
 COMMON = """
 import signal, torch, torch.distributed as dist
@@ -118,7 +120,6 @@ def test_a_killed_script_repeats_the_steps_after_its_own_checkpoint(
 
 
 @pytest.mark.slow
-@pytest.mark.unmodified_torch
 def test_a_compiled_optimizer_is_seen_without_further_graph_breaks(
     launch: Launch, tmp_path: Path
 ) -> None:

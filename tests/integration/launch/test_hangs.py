@@ -17,6 +17,8 @@ from hpc_dl.health.records import Hang, append_hang, read_hangs
 from hpc_dl.health.restarts import read_restarts
 from hpc_dl.testing.hosts import Hosts
 
+pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
+
 ENDS = ("--hang-timeout", 10, "--max-restarts", 0)
 PRINT_MONITOR = """
 import gc

@@ -15,6 +15,8 @@ from hpc_dl.launch.mpirun import find_mpirun, start_environment
 from hpc_dl.testing import hosts
 from hpc_dl.testing.hosts import Hosts
 
+pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
+
 ROOT = Path(__file__).parents[3]
 
 SCRIPT = """

@@ -6,6 +6,8 @@ from pathlib import Path
 import pytest
 from launches import Launch
 
+pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
+
 MAX_MODULES, MAX_LINES = 130, 27_000
 
 STEP = """

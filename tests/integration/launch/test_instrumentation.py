@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 from launches import TIMEOUT, WAIT_FOR_GO, Launch, Start
 
-pytestmark = pytest.mark.unmodified_torch
+pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
+
 
 WATCH = """
 from hpc_dl.health import instrumentation as hooks

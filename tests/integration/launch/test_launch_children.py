@@ -7,7 +7,8 @@ import pytest
 from launches import TIMEOUT, WAIT_FOR_EVER, Launch, Start, alive, command, gone, pids_of
 from waiting import wait_until
 
-pytestmark = pytest.mark.unmodified_torch
+pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
+
 
 #: What children of the ranks print, and then the ranks.
 SAID = (["child of 2", "itself of 2"], ["child of 1", "child of 2", "itself of 2"])

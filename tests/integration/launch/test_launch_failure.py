@@ -27,7 +27,7 @@ from launches import (
 from hpc_dl.cli import main
 from hpc_dl.launch import job
 
-pytestmark = pytest.mark.unmodified_torch
+pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
 
 
 def test_a_lost_rank_ends_the_job_without_mpirun(

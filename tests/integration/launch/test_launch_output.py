@@ -13,6 +13,8 @@ import pytest
 from launches import TIMEOUT, Launch, command
 from waiting import wait_until
 
+pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
+
 SIZES = (1, 2, 3)
 
 

@@ -7,8 +7,11 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
+import pytest
 from launches import LIMIT, LIMIT_WHEN_READY, TIMEOUT, WAIT_FOR_GO, Start, command, gone, pids_of
 from waiting import wait_until
+
+pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
 
 
 def test_a_closed_reader_ends_the_job(start: Start, temporary: Path) -> None:

@@ -19,7 +19,7 @@ from launches import (
 )
 from waiting import wait_until
 
-pytestmark = pytest.mark.unmodified_torch
+pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])

@@ -12,7 +12,8 @@ from launches import TIMEOUT, WAIT_FOR_EVER, Launch, Start, alive, pids_of
 
 from hpc_dl.launch.mpirun import find_mpirun, start_environment, start_options
 
-pytestmark = pytest.mark.unmodified_torch
+pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
+
 
 #: Ranks that agree after each step whether to stop, and save if so.
 TRAIN = """

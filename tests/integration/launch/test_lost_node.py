@@ -14,6 +14,8 @@ from launches import lend_hosts
 from hpc_dl.launch.mpirun import find_mpirun, start_environment
 from hpc_dl.testing.hosts import Hosts
 
+pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
+
 SCRIPT = """
 import json, socket, sys
 from pathlib import Path

@@ -5,6 +5,8 @@ import re
 import pytest
 from launches import TIMEOUT, Launch
 
+pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
+
 #: Joins the job and takes a few steps; each test adds what follows.
 TRAIN = """
 import signal, torch

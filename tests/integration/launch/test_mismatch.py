@@ -2,6 +2,8 @@
 
 import pytest
 
+pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
+
 SCRIPT = """
 import torch
 import hpc_dl.torch as hvd

@@ -1,6 +1,9 @@
 """What libraries that communicate by themselves see after ``hvd.init()``."""
 
+import pytest
 from launches import Launch
+
+pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
 
 SCRIPT = """
 import warnings, torch, torchmetrics, hpc_dl.torch as hvd

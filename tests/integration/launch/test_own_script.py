@@ -12,6 +12,8 @@ from waiting import wait_until
 from hpc_dl.cli import main
 from hpc_dl.observe import read_metrics
 
+pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
+
 #: Seconds by which the clock of rank 1 is ahead, as on a host that was started a day earlier.
 AHEAD = 86_400
 #: Stands still after three of its four steps.

@@ -18,6 +18,8 @@ from hpc_dl.data.packed.manifest import Column
 from hpc_dl.data.packed.tar import Sample
 from hpc_dl.data.packed.writing import write_packed
 
+pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
+
 SAMPLES, SHARD = 600, 20
 
 #: Counts in its state how often each sample was used in each epoch, and checks what it reads.

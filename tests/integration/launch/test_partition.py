@@ -14,6 +14,8 @@ from waiting import wait_until
 
 from hpc_dl.testing.hosts import Hosts
 
+pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
+
 ROOT = Path(__file__).parents[3]
 
 

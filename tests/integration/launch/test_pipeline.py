@@ -5,6 +5,8 @@ from pathlib import Path
 import pytest
 from launches import Launch
 
+pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
+
 SCRIPT = """
 import signal
 import torch

@@ -10,6 +10,8 @@ import pytest
 
 from hpc_dl.launch.slurm.supervisor import free_port
 
+pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun"), pytest.mark.accelerator]
+
 RANK = """\
 import sys
 sys.modules["mpi4py"] = None

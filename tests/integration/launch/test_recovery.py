@@ -16,6 +16,8 @@ from hpc_dl.health.restarts import read_restarts
 from hpc_dl.launch.slurm import record
 from hpc_dl.testing.hosts import Hosts
 
+pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
+
 TRAINING = failing_training.__file__
 RUN = Path("run")
 #: Rank 1 fails in the first start only.

@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
+
 #: Reports a speed; on two ranks it crashes until there is a file.
 SCRIPT = """
 import os, signal

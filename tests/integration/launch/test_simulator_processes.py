@@ -10,9 +10,14 @@ import simulator
 
 ROOT = Path(__file__).parents[3]
 
-pytestmark = pytest.mark.skipif(
-    os.environ.get(simulator.DEVICE) == "gpu", reason="tests the simulator itself"
-)
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.needs("mpirun"),
+    pytest.mark.accelerator,
+    pytest.mark.skipif(
+        os.environ.get(simulator.DEVICE) == "gpu", reason="tests the simulator itself"
+    ),
+]
 
 SCRIPT = """
 import os, threading, torch, simulator

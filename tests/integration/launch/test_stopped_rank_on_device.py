@@ -3,6 +3,8 @@
 import pytest
 from test_elastic_devices import TRAINING, finished, launch_on_device  # noqa: F401
 
+pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
+
 
 @pytest.mark.slow
 def test_training_continues_without_a_stopped_rank(launch_on_device) -> None:  # noqa: F811

@@ -7,6 +7,8 @@ from launches import Launch
 
 from hpc_dl.comm.choice import installed_horovod
 
+pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
+
 SCRIPT = """
 import tensorflow as tf
 import hpc_dl.tensorflow as hvd

@@ -13,7 +13,7 @@ import pytest
 from browser import Page, chromium
 from launches import Launch
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.needs("mpirun")]
 
 STEPS = 5
 #: Has several buckets, which another thread sends during backward. Rank 1 is late.

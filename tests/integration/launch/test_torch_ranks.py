@@ -10,7 +10,8 @@ import pytest
 
 from hpc_dl.launch.slurm.supervisor import free_port
 
-pytestmark = pytest.mark.unmodified_torch
+pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
+
 
 SCRIPT = """
 import os

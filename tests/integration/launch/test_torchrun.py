@@ -14,6 +14,8 @@ from hpc_dl.comm.choice import installed_horovod
 from hpc_dl.core.framework_variables import NETWORK_VARIABLES
 from hpc_dl.core.launcher_env import LAUNCHER_VARIABLES
 
+pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
+
 SCRIPT = """
 import torch
 import hpc_dl.torch as hvd

@@ -14,7 +14,7 @@ import pytest
 from hpc_dl.comm.choice import installed_horovod
 from hpc_dl.launch.mpirun import Mpirun, start_environment, start_options
 
-pytestmark = [pytest.mark.unmodified_torch, pytest.mark.system]
+pytestmark = pytest.mark.system
 
 #: ``fail`` is called by one rank, ``others`` by the rest.
 SCRIPT = """

@@ -14,7 +14,7 @@ from hpc_dl.checkpoint import save_scheduler
 from hpc_dl.errors import TrainingDivergedError
 from hpc_dl.observe.divergence import read_rollbacks
 
-pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.filterwarnings("ignore")]
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]
 
 X = torch.randn(48, 6, generator=torch.Generator().manual_seed(0))
 #: Factors on the loss, by the number of the step in a run of three epochs of 6 steps.

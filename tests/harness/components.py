@@ -1,0 +1,161 @@
+"""The programs, builds and packages that tests need, and how to install each.
+
+A missing component fails a test in continuous integration, and skips it elsewhere.
+"""
+
+import functools
+import importlib.util
+import os
+import shutil
+import subprocess
+import sys
+from collections.abc import Callable, Iterable
+from pathlib import Path
+from typing import NamedTuple, NoReturn
+
+import pytest
+
+ROOT = Path(__file__).parents[2]
+CUDA_PYTHON = ROOT / ".venv-cuda/bin/python"
+MOCK_GPUS = ROOT / "tests/support/mock_gpus"
+ECOSYSTEM = ROOT / ".venv-cuda/ecosystem"
+TRACKERS = ROOT / ".venv/external/trackers"
+OPEN_MPI_4 = ROOT / ".venv/external/open-mpi-4"
+
+#: Begins the reason of every skip that is due to this machine, and not to the test.
+MISSING = "missing component: "
+
+#: The optional packages that `make venv` installs, by the names under which they are imported.
+PACKAGES = (
+    *("accelerate", "cmake", "h5py", "imagecodecs", "jax", "keras", "lightning", "matplotlib"),
+    *("mkdocs", "mpi4py", "mypy", "netCDF4", "numba", "patch_ng", "peft", "PIL", "psutil"),
+    *("pyarrow", "safetensors", "sklearn", "tensorflow", "tf_keras", "tifffile", "tokenizers"),
+    *("torch", "transformers", "yaml", "zarr", "zfec"),
+)
+
+
+class Environment(NamedTuple):
+    """An installation that other tests must not see, so that its tests get their own session."""
+
+    python: tuple[str | Path, ...] = (sys.executable,)
+    path: Path | None = None
+
+
+ENVIRONMENTS = {
+    "mock_gpus": Environment((MOCK_GPUS / "run.sh", CUDA_PYTHON)),
+    "ecosystem": Environment((CUDA_PYTHON,), ECOSYSTEM),
+    "trackers": Environment(path=TRACKERS),
+}
+
+
+def in_ci() -> bool:
+    """Return whether this is continuous integration."""
+    return os.environ.get("CI", "").lower() not in ("", "0", "false")
+
+
+def _package(name: str) -> str:
+    return "" if importlib.util.find_spec(name) else f"{name} is not installed; run `make venv`"
+
+
+def _programs(advice: str, *names: str) -> str:
+    absent = [name for name in names if shutil.which(name) is None]
+    return f"{', '.join(absent)} not found on PATH; {advice}" if absent else ""
+
+
+def _file(path: Path, advice: str) -> str:
+    return "" if path.exists() else f"{path.relative_to(ROOT)} does not exist; {advice}"
+
+
+def _mpirun() -> str:
+    from hpc_dl.errors import HpcDlError
+    from hpc_dl.launch.mpirun import find_mpirun
+
+    try:
+        find_mpirun()
+    except HpcDlError as error:
+        return str(error)
+    return ""
+
+
+def _horovod() -> str:
+    from hpc_dl.comm.choice import installed_horovod
+
+    build = installed_horovod()
+    if build is None or not {"torch", "tensorflow"} <= set(build.frameworks):
+        return "Horovod is not built for PyTorch and TensorFlow; run `make horovod`"
+    return ""
+
+
+def _hosts() -> str:
+    from hpc_dl.testing.hosts import unavailable
+
+    return unavailable()
+
+
+def _slurm() -> str:
+    programs = ("slurmctld", "slurmd", "munged", "nsenter", "unshare", "setpriv")
+    return _programs("install Slurm (as root on Debian: `make components`)", *programs) or _hosts()
+
+
+def _gpu(framework: str, question: str, advice: str) -> str:
+    # In another process, so that this one holds no GPU.
+    command = [sys.executable, "-c", f"import {framework}; assert {framework}.{question}"]
+    if subprocess.run(command, capture_output=True, timeout=600, check=False).returncode:
+        return f"{framework} in {sys.prefix} sees no GPU; run this on a GPU node, with {advice}"
+    return ""
+
+
+_CHECKS: dict[str, Callable[[], str]] = {
+    "mpirun": _mpirun,
+    "horovod": _horovod,
+    "hosts": _hosts,
+    "slurm": _slurm,
+    "simulator": lambda: _programs("install g++ 11 or newer", os.environ.get("CXX", "g++")),
+    "mock_gpus": lambda: _file(MOCK_GPUS / "build/libmockgpu.so", "run `make mock-gpus`"),
+    "ecosystem": lambda: _file(ECOSYSTEM / "stamp", "run `make components`"),
+    "trackers": lambda: _file(TRACKERS / "stamp", "run `make components`"),
+    "open_mpi_4": lambda: _file(
+        OPEN_MPI_4 / "bin/mpiexec", "install micromamba, and run `make components`"
+    ),
+    "gpu": lambda: _gpu("torch", "accelerator.is_available()", "a GPU build of torch"),
+    "tensorflow_gpu": lambda: _gpu(
+        "tensorflow", "config.list_physical_devices('GPU')", "the extra tensorflow-cuda"
+    ),
+    "apptainer": lambda: _programs("install it from conda-forge", "apptainer"),
+    **{
+        name: functools.partial(_programs, f"on Debian: apt-get install {name}", name)
+        for name in ("chromium", "gcc", "git", "make", "shellcheck")
+    },
+    **{name: functools.partial(_package, name) for name in PACKAGES},
+}
+
+
+def check_names(names: Iterable[str]) -> None:
+    """Raise ``ValueError`` for an unknown component, which would otherwise skip its tests."""
+    for name in names:
+        if name not in _CHECKS:
+            raise ValueError(f"unknown component {name!r}; choose from {', '.join(_CHECKS)}")
+
+
+@functools.cache
+def _problem(name: str) -> str:
+    return _CHECKS[name]()
+
+
+def problem(*names: str) -> str:
+    """Return what to do about the first component that is missing, or "" if none is."""
+    check_names(names)
+    return next(filter(None, map(_problem, names)), "")
+
+
+def missing(reason: str) -> NoReturn:
+    """End a test that this machine cannot run. ``reason`` says what to install."""
+    __tracebackhide__ = True
+    pytest.skip(MISSING + reason, allow_module_level=True)
+
+
+def require(*names: str) -> None:
+    """Do in a fixture or helper what the marker ``needs`` does for a test."""
+    __tracebackhide__ = True
+    if reason := problem(*names):
+        missing(reason)

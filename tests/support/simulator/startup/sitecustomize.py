@@ -1,0 +1,54 @@
+"""With ``HPC_DL_TEST_DEVICE=sim``, importing torch also installs the simulated accelerator.
+
+Python runs this file at its start if the directory is on ``PYTHONPATH``.
+"""
+
+import os
+import sys
+from collections.abc import Callable, Sequence
+from importlib.abc import MetaPathFinder
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+from typing import Any
+
+
+def _install_simulator() -> None:
+    """Import ``tests/support/simulator``, without leaving the other test modules on the path."""
+    support = os.path.dirname(os.path.dirname(os.path.dirname(__file__)))
+    sys.path.insert(0, support)
+    try:
+        import simulator
+    finally:
+        sys.path.remove(support)
+    simulator.install()
+
+
+def _after_loading(loader: Any, action: Callable[[], None]) -> None:
+    """Call ``action`` when a loader has run its module."""
+    load = loader.exec_module
+
+    def exec_module(module: ModuleType) -> None:
+        load(module)
+        action()
+
+    loader.exec_module = exec_module
+
+
+class SimulatorFinder(MetaPathFinder):
+    """Installs the simulated accelerator when torch has been imported."""
+
+    def find_spec(
+        self, name: str, path: Sequence[str] | None, target: ModuleType | None = None
+    ) -> ModuleSpec | None:
+        """Return what the other finders say of torch."""
+        if name != "torch":
+            return None
+        others = sys.meta_path[sys.meta_path.index(self) + 1 :]
+        spec = next(filter(None, (finder.find_spec(name, path) for finder in others)), None)
+        if spec is not None:
+            _after_loading(spec.loader, _install_simulator)
+        return spec
+
+
+if os.environ.get("HPC_DL_TEST_DEVICE") == "sim":
+    sys.meta_path.insert(0, SimulatorFinder())
