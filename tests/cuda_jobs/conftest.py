@@ -1,4 +1,4 @@
-"""Jobs on mock GPUs, for what only the CUDA build of torch can show. `make test-cuda` runs them.
+"""Jobs on mock GPUs, for what only the CUDA build of torch can show.
 
 tests/conftest.py fails a test in which a process has used two GPUs, and the exclusive mode one in
 which two processes have used the same.
@@ -8,14 +8,11 @@ import os
 import subprocess
 import sys
 
-import mock_gpus
 import pytest
 
 
 @pytest.fixture(autouse=True)
 def _exclusive_gpus(monkeypatch):
-    if not mock_gpus.IS_ACTIVE:
-        pytest.skip("needs the mock GPUs: make test-cuda")
     monkeypatch.setenv("MOCK_GPU_EXCLUSIVE", "1")
 
 

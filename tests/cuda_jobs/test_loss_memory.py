@@ -5,10 +5,9 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = [pytest.mark.system, pytest.mark.needs("mock_gpus")]
+pytestmark = [pytest.mark.slow, pytest.mark.needs("mock_gpus")]
 
 
-@pytest.mark.slow
 def test_the_chunked_loss_takes_at_most_a_quarter(hpc_dl):
     script = Path(__file__).parents[2] / "benchmarks" / "mesh.py"
     variables = {"MOCK_GPU_COMPUTE": "0", "MOCK_GPU_MEGABYTES": "40000"}

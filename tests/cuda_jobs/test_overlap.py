@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = [pytest.mark.system, pytest.mark.needs("mock_gpus")]
+pytestmark = [pytest.mark.slow, pytest.mark.needs("mock_gpus")]
 
 
 #: The most MiB that a compiled step may take. DDP with bucket views takes 220.
@@ -17,7 +17,7 @@ OTHERS = "2 passes per step", "ZeRO-1, gather_during_forward", "ZeRO-2, bf16", "
     "ways",
     [
         ("DistributedOptimizer", "ZeRO-1", "bf16"),
-        pytest.param(("ZeRO-2", *OTHERS), marks=pytest.mark.slow),
+        ("ZeRO-2", *OTHERS),
     ],
     ids=["common", "others"],
 )

@@ -36,6 +36,7 @@ def test_the_mock_itself(launch):
         for number, text in enumerate(scripts(page))
     ],
 )
+@pytest.mark.promise("mock CUDA and NCCL libraries")
 def test_a_script_of_the_manual(launch, tmp_path, script):
     launch(script, KERAS_BACKEND="torch", MOCK_GPU_REPORT=str(tmp_path / "report"))
     assert contexts(tmp_path / "report") == [[0], [1]]
@@ -43,12 +44,11 @@ def test_a_script_of_the_manual(launch, tmp_path, script):
 
 @SLOW
 @pytest.mark.timeout(600, method="signal")  # so that the cluster is taken down
+@pytest.mark.needs("slurm")
 def test_the_quick_start_on_two_slurm_nodes(tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(ROOT / "tests/cluster")
-    from slurm_cluster import Cluster, unavailable
+    from slurm_cluster import Cluster
 
-    if reason := unavailable():
-        pytest.skip(reason)
     monkeypatch.setenv("MOCK_GPU_COUNT", "8")  # as in the cluster's gres.conf
     monkeypatch.setenv("MOCK_GPU_REPORT", str(tmp_path / "report"))
     (tmp_path / "train.py").write_text(scripts("docs/quickstart.md")[0])
@@ -70,3 +70,10 @@ def test_the_quick_start_on_two_slurm_nodes(tmp_path, monkeypatch):
     assert "NCCL in device memory" in log, log
     # Four ranks in the preflight, and four in training.
     assert contexts(tmp_path / "report") == [[0]] * 4 + [[1]] * 4, log
+
+
+@SLOW
+def test_the_benchmark_of_make_test_gpu(hpc_dl):
+    output = hpc_dl("launch", "--nproc-per-node", "gpu", ROOT / "benchmarks/gpu.py", "--tiny")
+    for title in ("ResNet-50, ms/step", "GPT-2 size, ms/step", "encode and decode, GB/s"):
+        assert output.count(title) == 1

@@ -1,9 +1,8 @@
-"""The table "Works with" of the manual is true. `make test-ecosystem` runs this.
+"""The table "Works with" of the manual is true.
 
 Importing the libraries takes far longer than training, so three launches run all cells.
 """
 
-import importlib.util
 import json
 import subprocess
 import sys
@@ -18,7 +17,6 @@ TIMEOUT = 900
 pytestmark = [
     pytest.mark.system,
     pytest.mark.needs("ecosystem"),
-    pytest.mark.skipif(not importlib.util.find_spec("e3nn"), reason="run make test-ecosystem"),
     pytest.mark.timeout(4 * TIMEOUT),
 ]
 
@@ -62,6 +60,13 @@ def launch(ranks, directory, *arguments):
     return {(cell["library"], cell["column"]): cell for cell in cells}
 
 
+def test_every_library_trains(tmp_path):
+    cells = launch(2, tmp_path, "plain")
+    assert {key: cell["result"] for key, cell in cells.items()} == {
+        key: result for key, result in EXPECTED.items() if key[1] == "plain"
+    }
+
+
 @pytest.fixture(scope="module")
 def cells(tmp_path_factory):
     directory = tmp_path_factory.mktemp("ecosystem")
@@ -71,6 +76,7 @@ def cells(tmp_path_factory):
 
 
 @pytest.mark.parametrize(("library", "column"), EXPECTED)
+@pytest.mark.slow
 def test_cell(cells, library, column):
     cell = cells[library, column]
     assert cell["result"] == EXPECTED[library, column], cell["error"]
@@ -78,6 +84,7 @@ def test_cell(cells, library, column):
         assert REASONS[library, column] in cell["error"]
 
 
+@pytest.mark.slow
 def test_the_table_lists_every_program(cells):
     assert set(cells) == set(EXPECTED)
 

@@ -1,7 +1,7 @@
 """`hpc-dl launch` with the real Open MPI 4 and 5. The schedulers' programs are stand-ins.
 
-`make test-external` installs version 4 in the directory that ``OPEN_MPI_4`` names. Both nodes of
-an allocation are this machine, and Open MPI takes 127.0.0.2 for another one.
+`make components` installs version 4. Both nodes of an allocation are this machine, and Open MPI
+takes 127.0.0.2 for another one.
 """
 
 import os
@@ -10,10 +10,11 @@ import sys
 from pathlib import Path
 
 import pytest
+from harness.components import OPEN_MPI_4, require
 
 from hpc_dl.launch.mpirun import find_mpirun
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
 
 Environment = dict[str, str]
 
@@ -48,11 +49,9 @@ def site(version: int, scheduler: str, folder: Path) -> Environment:
     environ = {**os.environ, "CUDA_VISIBLE_DEVICES": "1"}
     programs = find_mpirun().bin_directory
     if version == 4:
-        prefix = Path(os.environ.get("OPEN_MPI_4", os.devnull))
-        programs = prefix / "bin"
-        if not (programs / "mpiexec").exists():
-            pytest.skip(os.environ.get("WITHOUT_OPEN_MPI_4") or "run `make test-external`")
-        environ["MPI4PY_LIBMPI"] = str(prefix / "lib" / "libmpi.so.40")
+        require("open_mpi_4")
+        programs = OPEN_MPI_4 / "bin"
+        environ["MPI4PY_LIBMPI"] = str(OPEN_MPI_4 / "lib" / "libmpi.so.40")
     (folder / "bin").mkdir()
     for name, text in PROGRAMS.items():
         (folder / "bin" / name).write_text(f"#!/bin/sh\n{text}\n")

@@ -1,10 +1,9 @@
 """Metrics as the real TensorBoard, MLflow and Weights & Biases read them.
 
-`make test-external` installs the clients. Their servers are stand-ins on the loopback interface.
+`make components` installs the clients. Their servers are stand-ins on the loopback interface.
 """
 
 import gzip
-import importlib.util
 import json
 import os
 import socket
@@ -23,9 +22,6 @@ import pytest
 from waiting import wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.needs("trackers")]
-
-if not all(map(importlib.util.find_spec, ("tensorboard", "mlflow", "wandb"))):
-    pytest.skip("run `make test-external`, which installs the trackers", allow_module_level=True)
 
 Losses = list[tuple[int, float]]
 

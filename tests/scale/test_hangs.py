@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 from fake_monitors import FakeJob
+from harness.components import missing
 
 from hpc_dl.core.resources import raise_open_file_limit
 from hpc_dl.health.coordinator import MAX_STATUS_RATE
@@ -16,7 +17,7 @@ pytestmark = pytest.mark.system
 def test_one_hung_rank_among_many(tmp_path: Path, size: int) -> None:
     nodes, seconds = size // PER_NODE, 30
     if raise_open_file_limit(3 * nodes) < 3 * nodes:
-        pytest.skip("too few open files are allowed")
+        missing(f"{3 * nodes} open files are not allowed; raise `ulimit -Hn`")
     with measured(tmp_path) as usage, FakeJob(tmp_path, nodes, PER_NODE, timeout=20) as job:
         job.nodes[-1].odd = {size - 3: ("gil", "train.py:41")}
         job.run(seconds)

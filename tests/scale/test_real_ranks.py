@@ -9,7 +9,7 @@ import torch
 
 from hpc_dl.comm.torch.tree import Tree
 from hpc_dl.launch.request import Request, launch
-from hpc_dl.testing.hosts import Hosts, unavailable
+from hpc_dl.testing.hosts import Hosts
 from scale import phases_start, real_rank
 from scale.harness import node_of
 
@@ -41,9 +41,8 @@ def run(nodes, directory):
 
 @pytest.mark.slow  # It imports torch 56 times, and needs 10 GB of memory.
 @pytest.mark.timeout(2 * TIMEOUT + 60)
+@pytest.mark.needs("hosts")
 def test_real_ranks_have_the_counts_of_the_simulation(tmp_path):
-    if reason := unavailable():
-        pytest.skip(reason)
     model, optimizer = real_rank.new_model()
     gradient_bytes = sum(p.nbytes for p in model.parameters())
     for nodes, first in ((8, 0), (6, real_rank.STEPS)):

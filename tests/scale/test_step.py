@@ -21,6 +21,7 @@ pytestmark = pytest.mark.system
 
 
 @pytest.mark.parametrize("mode", MODES)
+@pytest.mark.promise("jobs of up to 8,192 ranks")
 def test_a_step_costs_the_same_at_any_size(mode):
     small = step(mode, SIZES[0])
     for size in SIZES:

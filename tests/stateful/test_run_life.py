@@ -443,6 +443,7 @@ def test_a_tour_of_the_life_of_a_run() -> None:
 
 
 @pytest.mark.timeout(900)
+@pytest.mark.slow
 def test_drawn_lives_of_runs() -> None:
     totals = explore(RunLife, examples=6, steps=12)
     continued = {event for event in totals if event.startswith("continued after")}

@@ -1,6 +1,5 @@
 """Compare Keras runs that were interrupted and resumed with uninterrupted ones.
 
-keras_differential.py quick          a selection, and the checks of options and messages
 keras_differential.py all [CASE...]  every case of keras_cases.py for this Keras and backend
 keras_differential.py xla [CASE...]  the same with jit_compile=True
 keras_differential.py signal FOLDER  two fits, each of which gets SIGTERM in its second step
@@ -55,14 +54,6 @@ from hpc_dl.keras.backend import to_numpy
 from hpc_dl.keras.callbacks.resume import completed_fits
 
 EVERY_STEP = {"every_steps": 1, "async_save": False}
-QUICK = {
-    "torch": ("attributes", "fine-tuning", "nested callbacks", "shared array"),
-    "jax": (
-        *("dropout in one epoch", "a_rollback_skips_the_offending_batch"),
-        "a_checkpointer_saves_and_restores_within_an_epoch",
-        "steps_without_a_save_leave_jax_alone",
-    ),
-}.get(KIND, ("metrics", "repeated dataset"))
 
 
 class CrashError(Exception):
@@ -515,8 +506,6 @@ def main(mode, *names):
     logging.getLogger("hpc_dl.checkpoint").setLevel(logging.WARNING)
     jobs = {name: lambda x=name: resumes_exactly(x) for name in CASES if KIND in CASES[name].kinds}
     jobs |= {check.__name__: check for check in (*CHECKS, *MORE_CHECKS)}
-    if mode == "quick":
-        names = (*QUICK, *(check.__name__ for check in CHECKS[: None if KIND == "torch" else 0]))
     failed = []
     for name in [name for name in names or jobs if name in jobs]:
         try:

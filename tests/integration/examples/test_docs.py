@@ -1,5 +1,7 @@
 """Every command and every marked example of the documentation runs."""
 
+import ast
+import configparser
 import os
 import re
 import shlex
@@ -13,6 +15,7 @@ from typing import NamedTuple
 import click
 import in_turn
 import pytest
+from harness import declarations
 from in_turn import Script
 
 from hpc_dl.cli import main
@@ -26,53 +29,56 @@ pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun"), pytest.mark.timeo
 
 LANGUAGES = {"sh", "python", "text"}
 
-#: Commands that are run elsewhere, or that install or build for minutes: by what.
+#: Commands that need a cluster or take long, under the test that runs their like in CI.
 ELSEWHERE = {
-    "make demo": "tests/unit/test_makefile.py (the recipe), test_digits.py (what it launches)",
-    "make docs": "test_site.py",
-    "make test": "continuous integration, which is this run",
-    "make test-system": "continuous integration, which is this run",
-    "make test-quick": "tests/unit/test_makefile.py and test_nearest.py (its parts)",
-    "pip install '.[torch,mpi]'": "tests/unit/test_packaging.py (the built wheel)",
-    "pip install '.[mpi,horovod,torch]'": "tests/unit/test_packaging.py (the built wheel)",
-    "hpc-dl horovod build": "make test-system",
-    "hpc-dl launch -n 2 --servers 2 jobs/digits.py --epochs 3 "
-    "--strategy parameter_server:replicas=1": "tests/integration/jobs/test_servers.py, with faults",
-    "hpc-dl launch -n 2 --elastic 1:2 examples/elastic/digits.py": "test_examples_elastic.py",
-    **dict.fromkeys(
-        (
-            "hpc-dl launch -n 2 examples/science/forces.py",
-            "hpc-dl checkpoint export --to potential.safetensors checkpoints",
-            "python examples/science/predict.py potential.safetensors",
-        ),
-        "test_examples_science.py",
-    ),
-    "hpc-dl launch -n 2 benchmarks/keras_divergence.py": "test_examples_keras.py",
-    "hpc-dl launch -n 2 examples/scripts/train_ddp.py": "test_examples_torch.py",
-    **dict.fromkeys(
-        ("python jobs/digits.py", "hpc-dl launch -n 2 jobs/digits.py"),
-        "tests/integration/jobs/test_digits.py, with fewer epochs",
-    ),
-    **dict.fromkeys(
-        (
-            "hpc-dl launch --hosts node1:1,node2:1 examples/scripts/train_ddp.py",
-            "hpc-dl submit examples/scripts/train_ddp.py --nodes 2",
-            "hpc-dl submit train.py --site generic-gpu --nodes 2",
-            "hpc-dl submit jobs/digits.py --nodes 2",
-            "hpc-dl submit jobs/digits.py --nodes 2 --tasks-per-node 2 --time 00:10:00",
-            "hpc-dl status",
-            "hpc-dl logs -f",
-            "hpc-dl sweep report",
-            "hpc-dl sweep jobs/resnet50.py --grid batch-size=32,64 --grid lr=0.0125,0.025 "
-            "--max-parallel 2 --site generic-gpu --nodes 4 --time 12:00:00 "
-            "-- --data /data/imagenet --epochs 90",
-        ),
-        "tests/cluster (on a cluster without GPUs)",
-    ),
+    "unit/cli/test_horovod_build_reuse.py": ["hpc-dl horovod build"],
+    "integration/jobs/test_servers.py::test_a_lost_server_changes_nothing": [
+        "hpc-dl launch -n 2 --servers 2 jobs/digits.py --epochs 3 "
+        "--strategy parameter_server:replicas=1"
+    ],
+    "integration/examples/test_examples_science.py": [
+        "hpc-dl launch -n 2 examples/science/forces.py",
+        "hpc-dl checkpoint export --to potential.safetensors checkpoints",
+        "python examples/science/predict.py potential.safetensors",
+    ],
+    "integration/examples/test_examples_keras.py::test_beside_horovod": [
+        "hpc-dl launch -n 2 benchmarks/keras_divergence.py"
+    ],
+    "integration/examples/test_examples_torch.py::test_a_script_for_another_launcher": [
+        "hpc-dl launch -n 2 examples/scripts/train_ddp.py"
+    ],
+    "integration/jobs/test_digits.py::test_plain_python_is_one_rank": ["python jobs/digits.py"],
+    "integration/jobs/test_digits.py::test_two_ranks_learn_the_digits": [
+        "hpc-dl launch -n 2 jobs/digits.py"
+    ],
+    "integration/launch/test_hosts.py": [
+        "hpc-dl launch --hosts node1:1,node2:1 examples/scripts/train_ddp.py"
+    ],
+    "cluster/test_submit.py": [
+        "hpc-dl submit examples/scripts/train_ddp.py --nodes 2",
+        "hpc-dl submit train.py --site generic-gpu --nodes 2",
+        "hpc-dl submit jobs/digits.py --nodes 2",
+        "hpc-dl submit jobs/digits.py --nodes 2 --tasks-per-node 2 --time 00:10:00",
+    ],
+    "cluster/test_watch.py": ["hpc-dl status", "hpc-dl logs -f"],
+    "unit/cli/test_sweep_report.py": ["hpc-dl sweep report"],
+    "cluster/test_sweep.py": [
+        "hpc-dl sweep jobs/resnet50.py --grid batch-size=32,64 --grid lr=0.0125,0.025 "
+        "--max-parallel 2 --site generic-gpu --nodes 4 --time 12:00:00 "
+        "-- --data /data/imagenet --epochs 90"
+    ],
 }
+NOT_RUN = {command for listed in ELSEWHERE.values() for command in listed}
+#: Commands that install for minutes. Only their targets and extras are checked.
+INSTALLERS = ("make ", "pip install ")
 
 #: Commands that take long, and whose parts other tests run.
-SLOW = {"hpc-dl doctor", "python -m pytest -q test_ternary.py"}
+SLOW = {
+    "hpc-dl doctor",
+    "hpc-dl launch -n 2 --elastic 1:2 examples/elastic/digits.py",
+    "hpc-dl launch -n 4 --ddp-backend hpc_dl train.py",
+    "python -m pytest -q test_ternary.py",
+}
 
 #: What a page's commands run, where the page does not show it itself.
 STAND_INS = {"train.py": "import hpc_dl\n", "my_project/train.py": "import hpc_dl\n"}
@@ -154,7 +160,7 @@ def test_every_block_says_its_language():
 
 
 def test_every_exception_is_still_in_use():
-    assert {*ELSEWHERE, *SLOW} <= {command for _, command in commands()}
+    assert {command for _, command in commands()} >= NOT_RUN | SLOW
 
 
 def test_every_python_example_is_marked():
@@ -235,19 +241,26 @@ def check(output: str | None) -> None:
     [Run(e.page, e.ranks, (e.saved_as or "example.py",), e.text) for e in examples()],
     ids=lambda run: f"{run.page}-{run.ranks}",
 )
+@pytest.mark.promise(
+    "can be an ordinary DDP script",
+    "One import gives you Horovod's API",
+    "The same API works in Keras 3",
+)
 def test_example(script: Run, said: Callable[[Run], str | None]) -> None:
     check(said(script))
 
 
 @pytest.mark.parametrize(
     ("page", "command"),
-    [pytest.param(*each, marks=[pytest.mark.slow] * (each[1] in SLOW)) for each in commands()],
+    [
+        pytest.param(page, command, marks=pytest.mark.slow if command in SLOW else ())
+        for page, command in commands()
+        if command not in NOT_RUN and not command.startswith(INSTALLERS)
+    ],
 )
 def test_command(
     page: str, command: str, tmp_path: Path, said: Callable[[Run], str | None]
 ) -> None:
-    if command in ELSEWHERE:
-        return
     if (script := run_of(page, command)) is not None:
         check(said(script))
         return
@@ -269,15 +282,54 @@ def test_command(
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-def test_commands_that_are_not_run_have_valid_options():
-    """Those for a cluster, or for data that the reader supplies, can at least be parsed."""
-    lines = [*ELSEWHERE, *(line for _, line in commands("text"))]
-    for _, *words in (shlex.split(line) for line in lines if line.startswith("hpc-dl ")):
-        command: click.Command | None = main
-        while isinstance(command, click.Group):
-            _, command, words = command.resolve_command(click.Context(command), words)
-        assert command is not None
-        command.make_parser(click.Context(command, **command.context_settings)).parse_args(words)
+def parse(words: list[str]) -> None:
+    """Parse the arguments of ``hpc-dl``, without opening the files that they name."""
+    command: click.Command | None = main
+    while isinstance(command, click.Group):
+        _, command, words = command.resolve_command(click.Context(command), words)
+    assert command is not None
+    command.make_parser(click.Context(command, **command.context_settings)).parse_args(words)
+
+
+@pytest.mark.parametrize(
+    "command",
+    sorted(NOT_RUN | {line for _, line in commands() if line.startswith(INSTALLERS)}),
+)
+def test_a_command_that_is_not_run_is_valid(command: str) -> None:
+    match shlex.split(command):
+        case ["make", target]:
+            assert target in re.findall(r"(?m)^([\w-]+):", (ROOT / "Makefile").read_text())
+        case ["pip", "install", requirement]:
+            setup = configparser.ConfigParser()
+            setup.read(ROOT / "setup.cfg")
+            assert set(requirement.strip(".[]").split(",")) <= set(setup["options.extras_require"])
+        case ["python", script, *_]:
+            assert (ROOT / script).is_file()
+        case ["hpc-dl", *words]:
+            parse(words)
+            scripts = {word for word in words if word.endswith(".py")} - set(STAND_INS)
+            assert [script for script in scripts if not (ROOT / script).is_file()] == []
+        case _:
+            pytest.fail(f"nothing checks {command!r}")
+
+
+def test_slow_commands_and_those_in_text_blocks_have_valid_options():
+    for line in [*SLOW, *(line for _, line in commands("text"))]:
+        if line.startswith("hpc-dl "):
+            parse(shlex.split(line)[1:])
+
+
+@pytest.mark.parametrize("test", ELSEWHERE)
+def test_the_test_that_replaces_a_command_runs_in_ci(test: str) -> None:
+    file, _, name = test.partition("::")
+    path, suites = ROOT / "tests" / file, {}
+    default = declarations.read(path).suite
+    for node in ast.walk(ast.parse(path.read_text())):
+        if isinstance(node, ast.FunctionDef) and node.name.startswith("test_"):
+            marks = {ast.unparse(mark).removeprefix("pytest.mark.") for mark in node.decorator_list}
+            suites[node.name] = next((s for s in declarations.SUITES if s in marks), default)
+    in_ci = [function for function, suite in suites.items() if suite != "slow"]
+    assert name in in_ci if name else in_ci
 
 
 def anchors(page: Path) -> set[str]:

@@ -8,13 +8,13 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
+pytestmark = [pytest.mark.slow, pytest.mark.needs("mpirun")]
 
 EXAMPLES = Path(__file__).parents[3] / "examples" / "checkpoint"
 TIMEOUT = 240
 
 
-@pytest.mark.parametrize("backend", ["tensorflow", pytest.param("torch", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("backend", ["tensorflow", "torch"])
 def test_torch_to_keras(backend: str) -> None:
     done = subprocess.run(
         [sys.executable, str(EXAMPLES / "torch_to_keras.py")],

@@ -8,7 +8,7 @@ import in_turn
 import pytest
 from in_turn import Script
 
-pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
+pytestmark = [pytest.mark.slow, pytest.mark.needs("mpirun")]
 
 EXAMPLES = Path(__file__).parents[3] / "examples" / "compression"
 TIMEOUT = 280
@@ -20,7 +20,6 @@ def said(tmp_path_factory: pytest.TempPathFactory) -> Mapping[str, str]:
     folder = tmp_path_factory.mktemp("compression")
     scripts = {
         "1-bit Adam": Script(folder, [EXAMPLES / "onebit_adam.py"]),
-        "rules": Script(folder, [EXAMPLES / "rules.py"]),
         "auto": Script(folder, [EXAMPLES / "rules.py", "auto"]),
     }
     return in_turn.run(scripts, 2, TIMEOUT)
@@ -37,12 +36,6 @@ def test_onebit_adam(said: Mapping[str, str]) -> None:
     assert number(r"test accuracy (\d\.\d+)", output) >= 0.94
     # A quarter of the steps is the warm-up.
     assert number(r"(\d+\.\d) times fewer", output) >= 3.5
-
-
-def test_rules(said: Mapping[str, str]) -> None:
-    output = said["rules"]
-    assert number(r"test accuracy (\d\.\d+)", output) >= 0.93
-    assert number(r"(\d+\.\d) times fewer", output) >= 7
 
 
 def test_auto_says_what_it_measured(said: Mapping[str, str]) -> None:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
+pytestmark = [pytest.mark.slow, pytest.mark.needs("mpirun")]
 
 SCRIPT = Path(__file__).parents[3] / "examples" / "data" / "resume.py"
 TIMEOUT = 180
@@ -26,7 +26,6 @@ def launch(ranks: int, folder: Path, *arguments: str) -> str:
     return done.stdout
 
 
-@pytest.mark.slow
 def test_no_image_is_missed_when_two_ranks_become_three(tmp_path: Path) -> None:
     first = launch(2, tmp_path, "--stop-after", "10")
     assert "steps 1 to 10 on 2 ranks" in first

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
+pytestmark = [pytest.mark.slow, pytest.mark.needs("mpirun")]
 
 EXAMPLES = Path(__file__).parents[3] / "examples" / "elastic"
 TIMEOUT = 180
@@ -18,7 +18,6 @@ ENDLESS = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ENDLESS)
 def test_a_lost_rank_is_replaced(name: str, tmp_path: Path) -> None:
     script, (end, endless) = tmp_path / name, ENDLESS[name]

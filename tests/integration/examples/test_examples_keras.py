@@ -7,9 +7,8 @@ from pathlib import Path
 import in_turn
 import own_scripts
 import pytest
+from harness.components import problem
 from in_turn import Script
-
-from hpc_dl.comm.choice import installed_horovod
 
 pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
 
@@ -24,11 +23,6 @@ def accuracy(output: str) -> float:
     return float(found[-1])
 
 
-def has_horovod() -> bool:
-    horovod = installed_horovod()
-    return horovod is not None and "tensorflow" in horovod.frameworks
-
-
 @pytest.fixture(scope="module")
 def two(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Mapping[str, str]]:
     """Return the folder and the output of scripts on two ranks, those over Horovod last."""
@@ -36,7 +30,7 @@ def two(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Mapping[str, st
     # That of tf.distribute has to be the first to use TensorFlow.
     scripts = own_scripts.scripts(["tf_distribute"], folder)
     scripts |= {"seed": seed(folder), "mnist": mnist(folder)}
-    if has_horovod():
+    if not problem("horovod"):
         text = (EXAMPLES / "tensorflow" / "uneven_batches.py").read_text()
         script = folder / "uneven_batches.py"
         script.write_text(text.replace("import hpc_dl.tensorflow", "import horovod.tensorflow"))
@@ -107,7 +101,7 @@ def test_the_import_is_all_that_names_hpc_dl(folder: str, ours: str) -> None:
     assert text.count("hpc_dl") == text.count(f"import {ours} as hvd") == 1
 
 
-@pytest.mark.skipif(not has_horovod(), reason="Horovod is not built for TensorFlow here")
+@pytest.mark.needs("horovod")
 def test_beside_horovod(two: tuple[Path, Mapping[str, str]]) -> None:
     """A script differs in its import; and Horovod's own Keras optimizer does not reduce."""
     _, said = two

@@ -26,7 +26,9 @@ def run(*command: str) -> str:
     return done.stdout
 
 
-@pytest.mark.parametrize("strategy", [(), ("parameter_server:mode=async",)])
+@pytest.mark.parametrize(
+    "strategy", [(), pytest.param(("parameter_server:mode=async",), marks=pytest.mark.slow)]
+)
 def test_uneven_batches_end_with_one_model(strategy: tuple[str, ...]) -> None:
     script = str(EXAMPLES / "uneven_batches.py")
     output = run("-m", "hpc_dl.cli", "launch", "-n", "2", script, *strategy)

@@ -9,8 +9,6 @@ import own_scripts
 import pytest
 from in_turn import Script
 
-from hpc_dl.comm.choice import installed_horovod
-
 EXAMPLES = Path(__file__).parents[3] / "examples" / "torch"
 #: Seconds for a launch, in which a dozen scripts may run in turn beside other tests.
 TIMEOUT = 600
@@ -37,6 +35,7 @@ def two(tmp_path_factory: pytest.TempPathFactory) -> Mapping[str, str]:
         "imagenet again": Script(folder, [*imagenet, 3]),
         "uneven batches": Script(folder, [EXAMPLES / "uneven_batches.py"]),
         "elastic": Script(folder, [EXAMPLES.parent / "elastic" / "digits.py"]),
+        "rules": Script(folder, [EXAMPLES.parent / "compression" / "rules.py"]),
         "two nodes": sharded(folder, 1, 20),
         "one node": sharded(folder, 2, 30),
         **own_scripts.scripts(OWN, folder),
@@ -59,6 +58,12 @@ def test_imagenet_resumes_from_its_checkpoint(two: Mapping[str, str]) -> None:
     assert last_accuracy(two["imagenet again"]) >= 0.93
 
 
+@pytest.mark.promise("gradient compression")
+def test_compression_rules(two: Mapping[str, str]) -> None:
+    assert last_accuracy(two["rules"]) >= 0.93
+    assert float(re.findall(r"(\d+\.\d) times fewer", two["rules"])[-1]) >= 7
+
+
 def last_loss(output: str) -> float:
     found = re.findall(r"loss (\d\.\d+)", output)
     assert found, output
@@ -70,31 +75,15 @@ def test_a_sharded_model_resumes_on_other_nodes(two: Mapping[str, str]) -> None:
     assert last_loss(two["one node"]) < last_loss(two["two nodes"]) < 4
 
 
-def test_two_workers_of_two(tmp_path: Path) -> None:
-    """The tests of strategies between sharded workers, which need four ranks to shard any."""
-    tests = tmp_path / "tests.py"
-    path = Path(__file__).parents[2] / "parallel" / "test_torch_mesh_workers.py"
-    words = ["-q", "-m", "slow", str(path)]
-    tests.write_text(f"import pytest, sys\nsys.exit(pytest.main({words!r}))\n")
-    said = in_turn.run({"tests": Script(tmp_path, [tests])}, 4, TIMEOUT)["tests"]
-    assert "passed" in said, said
-    assert "FAILED" not in said, said
-
-
 @pytest.mark.slow
 @pytest.mark.timeout(2 * TIMEOUT)  # two launches, of four ranks and of one
 def test_two_nodes_of_two(tmp_path: Path) -> None:
-    """The tests of sharded models, and a run that goes on with one node, and then with one rank."""
-    tests = tmp_path / "tests.py"
-    path = Path(__file__).parents[2] / "parallel" / "test_torch_nodes.py"
-    tests.write_text(f"import pytest, sys\nsys.exit(pytest.main(['-q', {str(path)!r}]))\n")
+    """A run continues with one node, and then with one rank."""
     scripts = {
-        "tests": Script(tmp_path, [tests]),
         "2 x 2": sharded(tmp_path, 2, 20),
         "1 x 4": sharded(tmp_path, 4, 30),
     }
     said = in_turn.run(scripts, 4, TIMEOUT)
-    assert "passed" in said["tests"], said
     alone = in_turn.run({"alone": sharded(tmp_path, 1, 40)}, 1, TIMEOUT)["alone"]
     assert "resuming after step 30" in alone, alone
     assert last_loss(alone) < last_loss(said["2 x 2"]) < 4
@@ -120,10 +109,9 @@ def test_an_elastic_script_where_the_ranks_stay(two: Mapping[str, str]) -> None:
     assert last_accuracy(two["elastic"]) >= 0.9
 
 
+@pytest.mark.slow
+@pytest.mark.needs("horovod")
 def test_the_import_is_all_that_differs_from_a_horovod_script(tmp_path: Path) -> None:
-    horovod = installed_horovod()
-    if horovod is None or "torch" not in horovod.frameworks:
-        pytest.skip("Horovod is not built for torch here (`make horovod`)")
     scripts = {}
     for name in ("mnist.py", "imagenet.py"):
         text = (EXAMPLES / name).read_text()

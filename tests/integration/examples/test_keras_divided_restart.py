@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 from in_turn import Script
 
-pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
+pytestmark = [pytest.mark.slow, pytest.mark.needs("mpirun")]
 
 TIMEOUT = 280
 TRAIN = """
@@ -47,7 +47,6 @@ if hvd.rank() == 0:
 """
 
 
-@pytest.mark.slow
 def test_trains_as_one_process_does(tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(TRAIN)
 

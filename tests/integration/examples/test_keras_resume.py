@@ -1,6 +1,5 @@
 """``fit`` resumes exactly, and metrics and layers are right across ranks, in each Keras."""
 
-import importlib.util
 import os
 import subprocess
 import sys
@@ -8,6 +7,7 @@ from pathlib import Path
 
 import in_turn
 import pytest
+from harness.components import require
 from in_turn import Script
 
 pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
@@ -23,8 +23,7 @@ VARIABLES = {
 
 
 def run(folder: Path, package: str, mode: str, timeout: float, *cases: str, ranks: int = 2) -> None:
-    if importlib.util.find_spec(package) is None:
-        pytest.skip(f"{package} is not installed")
+    require(package)
     scripts = {} if cases or package == "jax" else {"ranks": Script(folder, [ACROSS_RANKS])}
     scripts[mode] = Script(folder, [DIFFERENTIAL, mode, *cases])
     said = in_turn.run(scripts, ranks, timeout, **VARIABLES[package])
@@ -35,22 +34,24 @@ def run(folder: Path, package: str, mode: str, timeout: float, *cases: str, rank
         assert "Traceback" not in output, output
 
 
-@pytest.mark.parametrize("package", ["torch", "tf_keras"])
-def test_a_selection(tmp_path: Path, package: str) -> None:
-    run(tmp_path, package, "quick", 280)
+@pytest.mark.promise("on TensorFlow, JAX or PyTorch, and in Keras 2")
+@pytest.mark.parametrize(
+    ("package", "cases"),
+    [
+        ("torch", ["attributes", "a_rollback_skips_the_offending_batch"]),
+        ("jax", ["dropout in one epoch"]),
+        ("tf_keras", ["repeated dataset"]),
+    ],
+    ids=["torch", "jax", "tf_keras"],
+)
+def test_a_selection(tmp_path: Path, package: str, cases: list[str]) -> None:
+    run(tmp_path, package, "all", 280, *cases)
 
 
+@pytest.mark.slow
 def test_a_restart_knows_its_fit_its_data_and_its_process(tmp_path: Path) -> None:
     cases = ("another_fit_is_refused", "unseeded_fits_resume", "workers", "initial values")
     run(tmp_path, "torch", "all", 280, *cases, "a_start_time_belongs_to_its_process", ranks=1)
-
-
-def test_dropout_resumes_within_an_epoch_with_xla(tmp_path: Path) -> None:
-    run(tmp_path, "tensorflow", "xla", 280, "dropout in one epoch")
-
-
-def test_a_selection_on_jax(tmp_path: Path) -> None:
-    run(tmp_path, "jax", "quick", 280)
 
 
 @pytest.mark.slow
@@ -68,8 +69,7 @@ def test_every_case(tmp_path: Path, package: str) -> None:
 
 
 def launch(folder: Path, mode: str, package: str, ranks: int) -> subprocess.CompletedProcess[str]:
-    if importlib.util.find_spec(package) is None:
-        pytest.skip(f"{package} is not installed")
+    require(package)
     command = ["-m", "hpc_dl.cli", "launch", "-n", str(ranks), DIFFERENTIAL, mode, folder]
     return subprocess.run(
         [sys.executable, *command],

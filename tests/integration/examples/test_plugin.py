@@ -11,6 +11,7 @@ import textwrap
 from pathlib import Path
 
 import pytest
+from harness.components import missing
 from packaging.version import Version
 
 ROOT = Path(__file__).parents[3]
@@ -24,9 +25,9 @@ def install(source: Path, site: Path) -> None:
     """Install a package into a folder, from this machine alone."""
     for needed, least in (("pip", "21"), ("setuptools", "77"), ("wheel", "0.40")):
         if importlib.util.find_spec(needed) is None:
-            pytest.skip(f"{needed} is not installed, so nothing can be built offline")
+            missing(f"{needed} is not installed; run `make venv`")
         if Version(importlib.metadata.version(needed)) < Version(least):
-            pytest.skip(f"{needed} is older than {least}, which the build needs")
+            missing(f"{needed} is older than {least}; upgrade it with pip")
     options = ("--no-deps", "--no-build-isolation", "--no-index", "--disable-pip-version-check")
     command = (sys.executable, "-m", "pip", "install", "--target", site, source, *options)
     done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT, check=False)
@@ -82,6 +83,7 @@ def test_it_is_not_listed_where_it_is_not_installed(tmp_path):
     assert "ternary" not in output.split()
 
 
+@pytest.mark.slow
 def test_it_trains_on_two_ranks(site, source, tmp_path):
     output, _ = run([site], tmp_path, "-m", "hpc_dl.cli", "launch", "-n", "2", source / "train.py")
     ((first, last),) = re.findall(r"loss ([\d.]+) -> ([\d.]+)", output)

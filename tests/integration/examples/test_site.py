@@ -11,7 +11,7 @@ from browser import chromium
 
 from hpc_dl.cli import main
 
-pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
+pytestmark = [pytest.mark.system, pytest.mark.needs("mkdocs")]
 
 ROOT = Path(__file__).parents[3]
 #: Builds the site, and fails if that has imported a framework.
@@ -62,6 +62,8 @@ def test_pages_load_nothing_from_the_network(site: Path) -> None:
     assert [url for page in site.rglob("*.html") for url in remote.findall(page.read_text())] == []
 
 
+@pytest.mark.slow
+@pytest.mark.needs("chromium")
 def test_search_works_without_a_server(site: Path, tmp_path: Path) -> None:
     with chromium(tmp_path) as page:
         page.open((site / "index.html").as_uri())

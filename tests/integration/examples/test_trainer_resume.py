@@ -5,12 +5,11 @@ from pathlib import Path
 import in_turn
 import pytest
 
-pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
+pytestmark = [pytest.mark.slow, pytest.mark.needs("mpirun")]
 
 TIMEOUT = 600
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(TIMEOUT + 30)
 @pytest.mark.parametrize("ranks", [1, 2])
 def test_every_feature_resumes_exactly_or_warns(tmp_path: Path, ranks: int) -> None:

@@ -8,7 +8,7 @@ import in_turn
 import pytest
 from in_turn import Script
 
-pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
+pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun", "lightning", "transformers")]
 
 HERE = Path(__file__).parent
 DISTILGPT2 = HERE.parents[2] / "examples" / "torch" / "distilgpt2.py"
@@ -26,11 +26,11 @@ def said(tmp_path_factory: pytest.TempPathFactory) -> Mapping[str, str]:
     scripts = {way: Script(folder, [DISTILGPT2, "--how", way, *tiny]) for way in WAYS}
     for name in ("transformers", "lightning"):
         scripts[name] = Script(folder, [HERE / f"resumed_{name}.py"])
-    scripts["differential"] = Script(folder, [DIFFERENTIAL, "quick"])
     return in_turn.run(scripts, 2, TIMEOUT)
 
 
 @pytest.mark.parametrize("library", ["transformers", "lightning"])
+@pytest.mark.promise("Lightning and Transformers")
 def test_resumes_with_the_next_batch(said: Mapping[str, str], library: str) -> None:
     assert library in said, "one before it has failed"
     assert "FAILED" not in said[library], said[library]
@@ -40,11 +40,6 @@ def test_resumes_with_the_next_batch(said: Mapping[str, str], library: str) -> N
 def check_differential(output: str) -> None:
     assert "FAILED" not in output, output
     assert "passed: " in output, output
-
-
-def test_lightning_resumes_at_every_step_and_behaves_like_ddp(said: Mapping[str, str]) -> None:
-    assert "differential" in said, "a script before it has failed"
-    check_differential(said["differential"])
 
 
 @pytest.mark.slow
@@ -59,6 +54,7 @@ def test_lightning_resumes_at_every_step_and_behaves_like_ddp(said: Mapping[str,
         # Fine-tuning adds a parameter group, which a strategy refuses.
         (2, ["chain", "local_sgd", *ON_OTHER_STRATEGIES]),
         (2, ["ddp"]),
+        (2, ["quick"]),
     ],
     ids=lambda value: "-".join(value[:2]) if isinstance(value, list) else None,
 )

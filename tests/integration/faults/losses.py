@@ -1,18 +1,13 @@
-"""Lose random ranks of elastic jobs at random moments, and check what the others make of it.
-
-    python tests/integration/faults/losses.py [--count 100] [--seed 1] [--job N]
+"""Run elastic jobs that lose ranks, and check their results.
 
 Each job must end with the accuracy of one that nobody disturbed, have used each sample of an epoch
 once, and have written the metrics of each epoch once.
 """
 
-import argparse
 import json
 import random
 import subprocess
 import sys
-import tempfile
-import time
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
@@ -111,41 +106,3 @@ def _read(path: Path) -> Iterator[dict]:
     for line in path.read_text().splitlines(keepends=True):
         if line.endswith("\n"):  # else the rank was lost while it wrote
             yield json.loads(line)
-
-
-def main() -> int:
-    """Lose as many ranks as asked for; return 1 if a job ended otherwise."""
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--count", type=int, default=100, help="losses (default: %(default)s)")
-    parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--job", type=int, help="only this one, for example after it has failed")
-    options = parser.parse_args()
-    losses = wrong = number = 0
-    while losses < options.count:
-        number += 1
-        chooser = random.Random(f"{options.seed}.{number}")
-        faults = choose_faults(chooser, min(5, options.count - losses))
-        losses += len(faults) - 1
-        if options.job not in (None, number):
-            continue
-        start, text = time.monotonic(), ""
-        with tempfile.TemporaryDirectory() as name:
-            try:
-                text = run(Path(name, "run"), faults)
-                accuracy = check(Path(name, "run"))
-                assert accuracy >= LEAST_ACCURACY, f"accuracy {accuracy}"
-                result = f"accuracy {accuracy:.4f}"
-            except (AssertionError, subprocess.TimeoutExpired, OSError, KeyError) as error:
-                wrong += 1
-                result = f"FAILED: {error!r}\n{error}\n{text}"
-        happened = text.count("fault: ")
-        seconds = time.monotonic() - start
-        print(
-            f"job {number}, {seconds:.0f} s, {','.join(faults)}: {result} ({happened})", flush=True
-        )
-    print(f"{losses} losses in {number} jobs, {wrong} jobs did not end as undisturbed")
-    return int(wrong > 0)
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -8,9 +8,6 @@ from pathlib import Path
 import pytest
 from job_runs import ROOT, TIMEOUT, Finished, RunJob
 
-from hpc_dl.errors import HpcDlError
-from hpc_dl.launch.mpirun import find_mpirun
-
 
 @pytest.fixture(scope="session")
 def run_job(tmp_path_factory: pytest.TempPathFactory) -> RunJob:
@@ -45,11 +42,3 @@ def run_job(tmp_path_factory: pytest.TempPathFactory) -> RunJob:
         return Finished(done.returncode, done.stdout, done.stderr, folder)
 
     return run_job
-
-
-@pytest.fixture(scope="session", autouse=True)
-def _mpirun() -> None:
-    try:
-        find_mpirun()
-    except HpcDlError as error:
-        pytest.skip(f"no mpirun to run jobs with: {error}")

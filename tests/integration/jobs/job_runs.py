@@ -1,6 +1,5 @@
 """What a run of a job leaves behind, and which frameworks there are to run it in."""
 
-import importlib.util
 import json
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -17,13 +16,8 @@ ROOT = Path(__file__).parents[3]
 TIMEOUT = 400
 
 FRAMEWORKS = [
-    pytest.param(
-        name,
-        marks=pytest.mark.skipif(
-            importlib.util.find_spec(needed) is None, reason=f"{needed} is not installed"
-        ),
-    )
-    for name, needed in (("torch", "torch"), ("keras", "tensorflow"))
+    pytest.param("torch", marks=pytest.mark.needs("torch")),
+    pytest.param("keras", marks=pytest.mark.needs("tensorflow")),
 ]
 
 

@@ -25,13 +25,13 @@ from job_runs import ROOT, TIMEOUT, Finished
 pytest.importorskip("torch")
 pytest.importorskip("sklearn")
 pytestmark = [
-    pytest.mark.system,
+    pytest.mark.slow,
     pytest.mark.needs("mpirun"),
     pytest.mark.accelerator,
     pytest.mark.timeout(6 * TIMEOUT),
 ]
 
-JOBS = (pytest.param("resnet50", marks=pytest.mark.slow), "language")
+JOBS = ("resnet50", "language")
 SIDE, BATCH, CONTEXT = 32, 2, 16
 TEXT = ("language", "--context", CONTEXT, "--batch-size", BATCH, "--generate-tokens", 2)
 TINY_GPT = (*TEXT, "--layers", 2, "--width", 32)
@@ -108,7 +108,6 @@ def test_the_host_does_not_wait_for_the_device_in_a_step(tiny: Runs, job: str) -
     check_steps(tiny, list(tiny.by_name).index(job))
 
 
-@pytest.mark.slow
 def test_resnet50_images_travel_as_uint8(tiny: Runs) -> None:
     if not tiny.reports:
         pytest.skip("only the simulator counts bytes")
@@ -118,7 +117,7 @@ def test_resnet50_images_travel_as_uint8(tiny: Runs) -> None:
     assert pixels < batch_bytes(tiny.reports[0]) < 1.5 * pixels
 
 
-@pytest.mark.slow  # It downloads 350 MB, and writes checkpoints of 1 GB.
+# It downloads 350 MB, and writes checkpoints of 1 GB.
 def test_distilgpt2_trains_and_resumes(tmp_path: Path, on_accelerator: dict[str, str]) -> None:
     command = (*TEXT, "--pretrained", "distilbert/distilgpt2", "--dropout", 0.1)
     runs = train_and_resume(tmp_path, {"distilgpt2": command}, on_accelerator)
@@ -128,7 +127,6 @@ def test_distilgpt2_trains_and_resumes(tmp_path: Path, on_accelerator: dict[str,
     check_steps(runs)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     [(), ("--shard", "gradients", "--accumulate", 2), ("--strategy", "local_sgd:every=2")],
@@ -143,7 +141,6 @@ def test_fp16_resumes_with_its_loss_scale(
         check_steps(runs)
 
 
-@pytest.mark.slow
 def test_a_run_from_the_cpu_resumes_on_an_accelerator_in_fp32(
     tmp_path: Path, on_accelerator: dict[str, str]
 ) -> None:
@@ -155,7 +152,6 @@ def test_a_run_from_the_cpu_resumes_on_an_accelerator_in_fp32(
     assert losses(moved) == pytest.approx(losses(straight), rel=1e-4)
 
 
-@pytest.mark.slow
 def test_a_device_without_bf16_trains_in_fp32_or_refuses(
     tmp_path: Path, on_accelerator: dict[str, str]
 ) -> None:
@@ -169,7 +165,6 @@ def test_a_device_without_bf16_trains_in_fp32_or_refuses(
     assert not refused.folder.exists()
 
 
-@pytest.mark.slow
 def test_a_pipeline_accumulates_in_bf16(tmp_path: Path, on_accelerator: dict[str, str]) -> None:
     options = (*TINY_GPT, *NEVER_SAVE, "--pipeline", 2, "--microbatches", 2)
     commands = {"whole": (*options, "--batch-size", 4), "halves": (*options, "--accumulate", 2)}
@@ -178,7 +173,6 @@ def test_a_pipeline_accumulates_in_bf16(tmp_path: Path, on_accelerator: dict[str
     assert losses(halves)[::2] == pytest.approx(losses(whole)[::2], rel=1e-2)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("job", ["digits", "language"])
 def test_a_compiled_job_trains_like_an_eager_one(
     job: str, tmp_path: Path, on_accelerator: dict[str, str]
@@ -209,7 +203,6 @@ def test_a_compiled_job_trains_like_an_eager_one(
     assert losses(compiled) == pytest.approx(losses(eager), rel=1e-2)
 
 
-@pytest.mark.slow
 def test_the_language_job_compiles_on_a_mesh_and_resumes_uncompiled(tmp_path: Path) -> None:
     setup, check = tmp_path / "setup.py", tmp_path / "check.py"
     setup.write_text("import torch\ntorch.compiler.set_default_backend('eager')\n")
@@ -238,7 +231,6 @@ def test_the_language_job_compiles_on_a_mesh_and_resumes_uncompiled(tmp_path: Pa
         assert losses(resumed) == pytest.approx(losses(eager), rel=1e-4)
 
 
-@pytest.mark.slow
 def test_the_examples_train_on_the_accelerator(
     tmp_path: Path, on_accelerator: dict[str, str]
 ) -> None:

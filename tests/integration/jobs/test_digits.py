@@ -2,6 +2,7 @@
 
 import json
 import re
+import signal
 from collections.abc import Callable, Mapping
 from functools import cache
 from pathlib import Path
@@ -10,7 +11,6 @@ import pytest
 from job_runs import FRAMEWORKS, TIMEOUT, TORCH_FIRST, Finished, RunJob, run_in_turn
 from PIL import Image
 
-from hpc_dl.comm.choice import installed_horovod
 from hpc_dl.observe import read_metrics
 
 pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun"), pytest.mark.timeout(600)]
@@ -96,15 +96,14 @@ def test_each_step_sends_the_gradients_once(framework: str, trained: Trained) ->
 
 
 @pytest.mark.parametrize("framework", TORCH_FIRST)
+@pytest.mark.promise("Determinism")
 def test_the_same_seed_gives_the_same_weights(framework: str, trained: Trained) -> None:
     again = trained(framework, "again").summary
     assert again["weights_digest"] == trained(framework).summary["weights_digest"]
 
 
-@pytest.mark.skipif(
-    "torch" not in getattr(installed_horovod(), "frameworks", ()),
-    reason="Horovod is not built for torch; run `hpc-dl horovod build`",
-)
+@pytest.mark.needs("horovod")
+@pytest.mark.promise("Over Horovod")
 def test_horovod_gives_the_weights_that_mpi_gives(
     trained: Trained, run_job: RunJob, tmp_path: Path
 ) -> None:
@@ -119,6 +118,28 @@ def test_horovod_gives_the_weights_that_mpi_gives(
     assert {name.partition(" on ")[0] for name in names} >= {"rank 0", "rank 1"}
     assert any(name.startswith("Horovod: allreduce.hpc_dl") for name in names)
     assert [*tmp_path.iterdir()] == [path]
+
+
+@pytest.mark.needs("horovod")
+@pytest.mark.promise("TensorFlow over Horovod")
+def test_keras_over_horovod_gives_the_weights_that_mpi_gives(
+    trained: Trained, run_job: RunJob
+) -> None:
+    over = run_job(
+        "digits", "--framework", "keras", "--comm", "horovod", "--epochs", EPOCHS
+    ).summary
+    assert over["comm"] == "horovod"
+    assert over["weights_digest"] == trained("keras").summary["weights_digest"]
+
+
+@pytest.mark.promise("resumes exactly where it stopped")
+def test_a_killed_keras_job_restarts_exactly(trained: Trained, run_job: RunJob) -> None:
+    call = ("digits", "--framework", "keras", "--epochs", EPOCHS, "--checkpoint-every", 30)
+    killed = run_job(*call, by=[Path(__file__).with_name("signalled.py"), 33, int(signal.SIGKILL)])
+    assert killed.code == 128 + signal.SIGKILL, killed.out + killed.err
+    resumed = run_job(*call, folder=killed.folder)
+    assert "resumes after step 7 of 23" in resumed.out, resumed.out + resumed.err
+    assert resumed.summary["weights_digest"] == trained("keras").summary["weights_digest"]
 
 
 def test_rank_0_alone_speaks(trained: Trained) -> None:
@@ -148,6 +169,7 @@ def test_a_run_folder_that_cannot_be_written_ends_the_job_before_training(
     assert "Traceback" not in said
 
 
+@pytest.mark.slow
 def test_an_unknown_communicator_lists_the_known_ones(run_job: RunJob) -> None:
     run = run_job("digits", "--comm", "nccl")
     assert run.code == 2

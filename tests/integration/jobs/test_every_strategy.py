@@ -1,7 +1,4 @@
-"""Every strategy learns the digits on four ranks, with and without compression.
-
-`make test` trains with some of them, `make test-all` with all variants in both frameworks.
-"""
+"""Every strategy learns the digits on four ranks, with and without compression."""
 
 from collections.abc import Callable
 from functools import cache
@@ -23,28 +20,14 @@ pytestmark = [
 ]
 
 
-#: For each framework the variants that are not slow: one of each way to agree on a model. Unit
-#: tests train with all of them on threads, and those of Keras on real ranks.
-SHORT: list[set[str]] = [
-    {
-        "local_sgd, int8",
-        "parameter_server:mode=ssp,staleness=1, int8",
-        "gossip:kind=sgp, int8",
-        "hogwild, int8",
-    },
-    set(),
-]
 CASES = [
     pytest.param(
         framework.values[0],
         number,
-        marks=[
-            *framework.marks,
-            *([] if ", ".join(variant) in SHORT[place] else [pytest.mark.slow]),
-        ],
+        marks=framework.marks,
         id=f"{', '.join(variant)}-{framework.values[0]}",
     )
-    for place, framework in enumerate(FRAMEWORKS)
+    for framework in FRAMEWORKS
     for number, variant in enumerate(VARIANTS)
 ]
 
@@ -68,10 +51,10 @@ def trained(run_job: RunJob, request: pytest.FixtureRequest) -> Callable[[str], 
 
 def test_every_strategy_has_a_variant() -> None:
     assert {make(variant.strategy).name for variant in VARIANTS} == set(names())
-    assert set.union(*SHORT) <= {", ".join(variant) for variant in VARIANTS}
 
 
 @pytest.mark.parametrize(("framework", "number"), CASES)
+@pytest.mark.slow
 def test_four_ranks_learn_the_digits(
     framework: str, number: int, trained: Callable[[str], Finished]
 ) -> None:

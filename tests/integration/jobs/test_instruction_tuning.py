@@ -89,6 +89,7 @@ def padded_loss(model: Any, pairs: list[tuple[str, str]]) -> Any:
 
 
 @pytest.mark.parametrize("layout", LAYOUTS)
+@pytest.mark.slow
 def test_every_layout_trains_as_one_process_does(trained: Mapping[str, Finished], layout) -> None:
     run = trained[layout]
     model = transformers.AutoModelForCausalLM.from_pretrained(run.folder.parent / "base")
@@ -105,6 +106,7 @@ def test_every_layout_trains_as_one_process_does(trained: Mapping[str, Finished]
         assert record["test_loss"] == pytest.approx(padded_loss(model, [HELD_OUT]).item(), rel=1e-4)
 
 
+@pytest.mark.slow
 def test_it_shows_an_example_and_the_counts(trained: Mapping[str, Finished]) -> None:
     out = trained["fsdp"].out
     assert out.count("</s>a:[[") == 1
@@ -113,6 +115,7 @@ def test_it_shows_an_example_and_the_counts(trained: Mapping[str, Finished]) -> 
     assert "examples truncated to 32 tokens: 0; dropped: 0" in trained["shards"].out
 
 
+@pytest.mark.slow
 def test_isolated_documents_are_tested_whole_on_a_mesh(trained: Mapping[str, Finished]) -> None:
     """Three sequences are held out, for two ranks with four micro-batches each."""
     losses = [trained[name].summary["test_loss"] for name in ("documents", "documents-fsdp")]
@@ -124,6 +127,7 @@ def run_here(*words: object) -> Result:
     return CliRunner().invoke(language.main, options, catch_exceptions=False)
 
 
+@pytest.mark.slow
 def test_a_prompt_is_a_message_of_the_user(trained: Mapping[str, Finished]) -> None:
     text = trained["pipeline"].folder / "generated.txt"
     together = text.read_text()

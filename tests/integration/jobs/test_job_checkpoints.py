@@ -5,7 +5,7 @@ import signal
 from pathlib import Path
 
 import pytest
-from job_runs import TIMEOUT, TORCH_FIRST, RunJob
+from job_runs import FRAMEWORKS, TIMEOUT, RunJob
 
 from hpc_dl.checkpoint.lock import Lock
 from hpc_dl.observe import read_metrics
@@ -18,7 +18,8 @@ SIGNALLED = Path(__file__).with_name("signalled.py")
 
 
 @pytest.mark.timeout(5 * TIMEOUT)
-@pytest.mark.parametrize("framework", TORCH_FIRST)
+@pytest.mark.parametrize("framework", FRAMEWORKS)
+@pytest.mark.slow
 def test_goes_on_to_the_same_bits(framework: str, run_job: RunJob, tmp_path: Path) -> None:
     call = ("digits", *OPTIONS, "--framework", framework)
     straight = run_job(*call)
@@ -63,7 +64,7 @@ def test_saves_on_its_node_first(run_job: RunJob, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("framework", TORCH_FIRST)
+@pytest.mark.parametrize("framework", FRAMEWORKS)
 def test_a_job_that_diverges_fails_and_can_start_again(framework: str, run_job: RunJob) -> None:
     call = ("digits", "--epochs", 1, "--checkpoint-every", 5, "--framework", framework)
     diverged = run_job(*call, "--lr", 1e30)

@@ -11,7 +11,7 @@ import in_turn
 import pytest
 from in_turn import Script
 
-pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun"), pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow, pytest.mark.needs("mpirun", "jax"), pytest.mark.timeout(900)]
 
 ROOT = Path(__file__).parents[3]
 TIMEOUT = 800

@@ -18,7 +18,7 @@ from hpc_dl.jobs.training.lora import LoraOptions
 
 torch = pytest.importorskip("torch")
 pytest.importorskip("peft")
-pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun"), pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow, pytest.mark.needs("mpirun"), pytest.mark.timeout(900)]
 
 LORA = (*TUNE, "--lora", 2)
 TOKENS = torch.arange(12).reshape(2, 6)
@@ -99,7 +99,6 @@ def test_a_completed_run_generates_with_its_adapter(trained: Runs) -> None:
         CausalLM(str(folder), pretrained=True)
 
 
-@pytest.mark.slow
 def test_a_run_resumes_under_another_layout(trained: Runs) -> None:
     first = trained["pipeline"].folder
     copy = shutil.copytree(first, first.with_name("again"))
@@ -109,6 +108,7 @@ def test_a_run_resumes_under_another_layout(trained: Runs) -> None:
     torch.testing.assert_close(logits(run.folder / "model"), logits(first / "model"))
 
 
+@pytest.mark.system
 def test_bad_options_name_the_remedy() -> None:
     given = {"lora": None, "lora_alpha": None, "lora_targets": None, "merge": False}
     with pytest.raises(OptionError, match="--merge needs an adapter; add --lora"):

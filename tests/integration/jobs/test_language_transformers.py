@@ -87,6 +87,7 @@ def assert_same_training(run: Finished, reference: Finished) -> None:
 
 
 @pytest.mark.parametrize("layout", ["fsdp", "tensor", "pipeline"])
+@pytest.mark.slow
 def test_every_layout_trains_the_same_model(trained: Runs, layout: str) -> None:
     run = trained[layout]
     assert_same_training(run, trained["replicas"])
@@ -96,6 +97,7 @@ def test_every_layout_trains_the_same_model(trained: Runs, layout: str) -> None:
     assert not (run.folder / "model.partial").exists()
 
 
+@pytest.mark.slow
 def test_the_reported_loss_is_that_of_the_saved_model(trained: Runs) -> None:
     run = trained["pipeline"]
     tokenizer = transformers.AutoTokenizer.from_pretrained(run.folder / "model")
@@ -109,6 +111,7 @@ def test_the_reported_loss_is_that_of_the_saved_model(trained: Runs) -> None:
 
 
 @pytest.mark.parametrize("layout", ["fsdp", "tensor", "pipeline"])
+@pytest.mark.slow
 def test_ranks_generate_what_one_process_does_later(trained: Runs, layout: str) -> None:
     text = trained[layout].folder / "generated.txt"
     together = text.read_text()
@@ -119,6 +122,7 @@ def test_ranks_generate_what_one_process_does_later(trained: Runs, layout: str) 
     assert len(together) > len("She")
 
 
+@pytest.mark.slow
 def test_a_new_model_is_exported_with_the_tokenizer_of_its_data(trained: Runs) -> None:
     run = trained["new"]
     out = run.folder / "out"

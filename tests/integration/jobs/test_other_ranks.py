@@ -13,8 +13,8 @@ pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
 STOPPED = Path(__file__).with_name("stopped")
 
 
-@pytest.mark.slow  # The parallel tests of checkpoints resume on other world sizes, too.
 @pytest.mark.timeout(4 * TIMEOUT)
+@pytest.mark.promise("even on another number of nodes", "Each sample once per epoch")
 def test_two_ranks_then_three_then_one(run_job: RunJob, tmp_path: Path) -> None:
     """With 60 images in each step, and one learning rate for them, on any number of ranks."""
 

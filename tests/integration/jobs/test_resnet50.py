@@ -9,7 +9,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from job_runs import FRAMEWORKS, TIMEOUT, TORCH_FIRST, Finished, RunJob, run_in_turn
+from job_runs import FRAMEWORKS, TIMEOUT, Finished, RunJob, run_in_turn
 from PIL import Image
 
 from hpc_dl.checkpoint.model_metadata import model_metadata
@@ -34,7 +34,8 @@ def trained(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Mapping
     return trained
 
 
-@pytest.mark.parametrize("framework", TORCH_FIRST)
+@pytest.mark.parametrize("framework", FRAMEWORKS)
+@pytest.mark.slow
 def test_noise_goes_through(
     framework: str, trained: Callable[[str], Mapping[str, Finished]]
 ) -> None:
@@ -75,7 +76,8 @@ def make_pictures(tmp_path: Path) -> Path:
     return tmp_path / "images of mine"
 
 
-@pytest.mark.parametrize("framework", TORCH_FIRST)
+@pytest.mark.parametrize("framework", FRAMEWORKS)
+@pytest.mark.slow
 def test_a_folder_of_images_is_learned_and_tested(
     framework: str, trained: Callable[[str], Mapping[str, Finished]]
 ) -> None:

@@ -26,11 +26,11 @@ def run(run_job: RunJob, faults: str, *options: object, **more: object) -> Finis
     return run_job("digits", *chosen, ranks=RANKS, by=by, **more)
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(2 * TIMEOUT)
+@pytest.mark.promise("With `--servers` and `replicas=N`")
 def test_a_lost_server_changes_nothing(run_job: RunJob) -> None:
-    undisturbed = run(run_job, "slow=1@0:0").summary
-    lost = run(run_job, "kill@4:20")
+    undisturbed = run(run_job, "slow=1@0:0", "--epochs", 2).summary
+    lost = run(run_job, "kill@4:20", "--epochs", 2)
     assert lost.summary["weights_digest"] == undisturbed["weights_digest"]
     assert "server 4 is lost (its connection broke); continuing without it" in lost.err
 
@@ -40,9 +40,10 @@ def test_a_lost_server_changes_nothing(run_job: RunJob) -> None:
     ("framework", "faults"),
     [
         ("torch", "kill@0:20,stop@4:5"),  # also the rank that writes the results
-        pytest.param("keras", "stop@1:20,kill@3:30", marks=pytest.mark.slow),
+        ("keras", "stop@1:20,kill@3:30"),
     ],
 )
+@pytest.mark.slow
 def test_the_other_workers_train_on_the_data_of_lost_ones(
     run_job: RunJob, framework: str, faults: str
 ) -> None:

@@ -1,6 +1,4 @@
-"""Run ``smoke.py`` with the oldest and the newest supported dependencies: ``make test-versions``.
-
-    python tools/versions/run.py [oldest] [newest] [tensorflow-cuda]
+"""Run ``smoke.py`` with the oldest and the newest supported dependencies.
 
 Each gets a virtual environment of about 7 GB below ``.venv``, which is kept for the next run. The
 oldest versions are the lower bounds in ``setup.cfg``, so that those stay true. The newest run on
@@ -12,10 +10,14 @@ import os
 import shutil
 import subprocess
 import sys
-import tempfile
+from functools import cache
 from pathlib import Path
 
+import pytest
+from harness.components import missing
 from packaging.requirements import Requirement
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(2 * 3600)]
 
 ROOT = Path(__file__).resolve().parents[2]
 EXTRAS = ("torch", "tensorflow-cpu", "mpi", "jobs", "lightning", "transformers")
@@ -54,12 +56,13 @@ def newest_python():
     prefix = ROOT / ".venv" / "versions" / f"python{NEWEST_PYTHON}"
     if not prefix.exists():
         if not shutil.which("micromamba"):
-            sys.exit(f"the newest versions need python{NEWEST_PYTHON} or micromamba on PATH")
+            missing(f"the newest versions need python{NEWEST_PYTHON} or micromamba on PATH")
         create = ["micromamba", "create", "-qy", "-p", prefix, "-c", "conda-forge"]
         subprocess.run([*create, f"python={NEWEST_PYTHON}"], check=True, timeout=1800)
     return prefix / "bin" / "python"
 
 
+@cache
 def install(which):
     """Create or update an environment, and return its interpreter."""
     base, extras, wanted = sys.executable, EXTRAS, []
@@ -80,24 +83,21 @@ def install(which):
     return python
 
 
-def main(names):
-    failed = []
-    for which in names or ("oldest", "newest", "tensorflow-cuda"):
-        python = install(which)
-        launches = TENSORFLOW_CUDA_LAUNCHES if which == "tensorflow-cuda" else LAUNCHES
-        for framework, comm in launches:
-            print(f"\n== {which}: {framework} over {comm}", flush=True)
-            launch = [python, "-m", "hpc_dl.cli", "launch", "-n", "2"]
-            script = [Path(__file__).with_name("smoke.py"), framework]
-            path = os.pathsep.join([str(python.parent), os.environ["PATH"]])
-            variables = {"PATH": path, "HPC_DL_COMM": comm, "PYTHONDONTWRITEBYTECODE": ""}
-            with tempfile.TemporaryDirectory() as folder:
-                command = [*launch, "--timeout", "900", *script]
-                if subprocess.call(command, cwd=folder, env=os.environ | variables):
-                    failed.append(f"{which}: {framework} over {comm}")
-    print("\n".join(f"failed: {name}" for name in failed) or "\nall launches passed")
-    return bool(failed)
-
-
-if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))
+@pytest.mark.parametrize(
+    ("which", "framework", "comm"),
+    [
+        *((which, *launch) for which in ("oldest", "newest") for launch in LAUNCHES),
+        *(("tensorflow-cuda", *launch) for launch in TENSORFLOW_CUDA_LAUNCHES),
+    ],
+)
+def test_the_main_features_work(which, framework, comm, tmp_path):
+    python = install(which)
+    launch = [python, "-m", "hpc_dl.cli", "launch", "-n", "2", "--timeout", "900"]
+    path = os.pathsep.join([str(python.parent), os.environ["PATH"]])
+    subprocess.run(
+        [*launch, Path(__file__).with_name("smoke.py"), framework],
+        cwd=tmp_path,
+        env=os.environ | {"PATH": path, "HPC_DL_COMM": comm},
+        timeout=960,
+        check=True,
+    )
