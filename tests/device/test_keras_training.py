@@ -16,6 +16,8 @@ from hpc_dl.sync.zero import partition as division
 # Keras' own variables on torch, with NumPy 2.
 pytestmark = [
     pytest.mark.system,
+    pytest.mark.ranks(2, backend="torch", device="sim"),
+    pytest.mark.ranks(2, backend="torch", device=("mock", "gpu"), suite="slow"),
     pytest.mark.filterwarnings("ignore:__array__ implementation:DeprecationWarning"),
 ]
 

@@ -20,7 +20,7 @@ from hpc_dl.sync import reducer_cache as reducers
 from hpc_dl.tensorflow import device_gradients, dlpack
 from hpc_dl.tensorflow.devices import physical_index
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.ranks(2, backend="tensorflow", device=("sim", "gpu"))]
 
 #: ``kDLExtDev`` in dlpack.h, which torch maps to its out-of-tree accelerator.
 EXTENSION_DEVICE = 12

@@ -12,7 +12,11 @@ from hpc_dl.checkpoint import snapshot as device_state
 from hpc_dl.checkpoint.parts import generators
 from hpc_dl.checkpoint.snapshot import PinnedBuffer, device_digests
 
-pytestmark = pytest.mark.system
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.ranks(2, device="sim"),
+    pytest.mark.ranks(2, device=("mock", "gpu"), suite="slow"),
+]
 
 MIB = 1 << 20
 

@@ -7,7 +7,11 @@ import torch
 from hpc_dl.compress import make
 from hpc_dl.compress.device import Shard, kernels_of
 
-pytestmark = pytest.mark.system
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.ranks(2, device="sim"),
+    pytest.mark.ranks(2, device=("mock", "gpu"), suite="slow"),
+]
 
 CODECS = (
     "onebit",

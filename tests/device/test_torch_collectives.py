@@ -17,7 +17,7 @@ from hpc_dl.errors import LaunchError, MismatchError, UnsupportedError
 from hpc_dl.testing.conformance.suite import ALL, BOOL, COMPLEX, expected, inputs, values
 from hpc_dl.world import current
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.ranks(2, device=("sim", "mock", "gpu"))]
 
 THROUGH_HOST = ("torch:backend=gloo", "mpi:cuda=stage")
 

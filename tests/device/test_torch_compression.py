@@ -29,7 +29,11 @@ from hpc_dl.sync.step_monitor import StepMonitor, time_links
 from hpc_dl.torch.ddp import reducer as ddp
 from hpc_dl.world import current
 
-pytestmark = pytest.mark.system
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.ranks(2, device="sim"),
+    pytest.mark.ranks(2, device=("mock", "gpu"), suite="slow"),
+]
 
 SHAPES = ((180, 96), (180,), (90, 200), (130, 130))
 MAIN = ("int8:error_feedback=fp32", "powersgd:rank=2", "topk:ratio=0.05")
@@ -351,6 +355,8 @@ def test_links_are_probed_on_the_path_of_the_gradients(device, link):
     assert seconds == pytest.approx((1 - 1 / hvd.size()) * 4096 / link.bandwidth)
 
 
+@pytest.mark.slow
+@pytest.mark.ranks(4, device="sim")
 @pytest.mark.parametrize("hook", [False, True])
 @pytest.mark.parametrize("spec", ["int8:error_feedback=fp32", "topk:ratio=0.05"])
 def test_hierarchical_compression_stays_on_the_device(spec, hook, device, counted, monkeypatch):

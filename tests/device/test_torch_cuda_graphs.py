@@ -15,7 +15,11 @@ from hpc_dl.checkpoint import Checkpointer
 from hpc_dl.checkpoint.snapshot import PinnedBuffer
 from hpc_dl.errors import UnsupportedError
 
-pytestmark = pytest.mark.system
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.ranks(2, device="sim"),
+    pytest.mark.ranks(2, device=("mock", "gpu"), suite="slow"),
+]
 
 
 @pytest.fixture(autouse=True)

@@ -7,7 +7,11 @@ import torch
 
 from hpc_dl.health.memory_usage import device_memory
 
-pytestmark = pytest.mark.system
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.ranks(2, device="sim"),
+    pytest.mark.ranks(2, device=("mock", "gpu"), suite="slow"),
+]
 
 
 def test_the_reserved_memory_is_reported(device):

@@ -9,7 +9,11 @@ from hpc_dl.comm import Op
 from hpc_dl.comm.horovod.communicator import HorovodCommunicator
 from hpc_dl.errors import LaunchError
 
-pytestmark = pytest.mark.system
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.ranks(2, device="sim"),
+    pytest.mark.ranks(2, device=("mock", "gpu"), suite="slow"),
+]
 
 
 class OneRankBinding:

@@ -17,7 +17,11 @@ import hpc_dl
 import hpc_dl.torch as hvd
 from hpc_dl.checkpoint import Checkpointer
 
-pytestmark = pytest.mark.system
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.ranks(2, device="sim"),
+    pytest.mark.ranks(2, device=("mock", "gpu"), suite="slow"),
+]
 
 PACKAGE = str(Path(hpc_dl.__file__).parent)
 TRANSPORTS = str(Path(PACKAGE, "comm")) + os.sep

@@ -15,7 +15,11 @@ from hpc_dl.jobs.models.gpt_torch import Block, Sizes
 from hpc_dl.jobs.training.compute_torch import compile_blocks
 from hpc_dl.jobs.training.device_batches import DeviceReader
 
-pytestmark = pytest.mark.system
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.ranks(2, device="sim"),
+    pytest.mark.ranks(2, device=("mock", "gpu"), suite="slow"),
+]
 
 
 @pytest.fixture(scope="module", autouse=True)

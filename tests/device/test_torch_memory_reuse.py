@@ -12,7 +12,11 @@ from waiting import is_freed
 import hpc_dl.torch as hvd
 from hpc_dl.world import current
 
-pytestmark = pytest.mark.system
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.ranks(2, device="sim"),
+    pytest.mark.ranks(2, device=("mock", "gpu"), suite="slow"),
+]
 
 OPTIONS = [
     {},

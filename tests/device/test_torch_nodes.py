@@ -11,7 +11,11 @@ from torch.distributed.fsdp import MixedPrecisionPolicy
 import hpc_dl.torch as hvd
 from hpc_dl.compress import only
 
-pytestmark = pytest.mark.system
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.ranks(2, device="sim"),
+    pytest.mark.ranks(2, device=("mock", "gpu"), suite="slow"),
+]
 
 
 @pytest.fixture(autouse=True, scope="module")

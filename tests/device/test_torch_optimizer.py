@@ -11,7 +11,11 @@ import hpc_dl.torch as hvd
 from hpc_dl.errors import MismatchError
 from hpc_dl.world import CallSignature, current
 
-pytestmark = pytest.mark.system
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.ranks(2, device="sim"),
+    pytest.mark.ranks(2, device=("mock", "gpu"), suite="slow"),
+]
 
 #: The replica guard reads the weights after steps 1, 2 and 10, and the ranks compare their step
 #: times after step 5 of a job.

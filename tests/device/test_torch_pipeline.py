@@ -7,7 +7,11 @@ from torch import nn
 import hpc_dl.torch as hvd
 from hpc_dl.errors import OptionError
 
-pytestmark = pytest.mark.system
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.ranks(2, device="sim"),
+    pytest.mark.ranks(2, device=("mock", "gpu"), suite="slow"),
+]
 
 
 @pytest.fixture(autouse=True, scope="module")

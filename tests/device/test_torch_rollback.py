@@ -10,7 +10,11 @@ import hpc_dl.torch as hvd
 from hpc_dl.checkpoint import Checkpointer
 from hpc_dl.checkpoint.local_gradients import LocalGradients
 
-pytestmark = pytest.mark.system
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.ranks(2, device="sim"),
+    pytest.mark.ranks(2, device=("mock", "gpu"), suite="slow"),
+]
 
 
 def make(device):

@@ -12,7 +12,11 @@ from hpc_dl.errors import MismatchError
 from hpc_dl.torch.zero import device_layout, reduce_scatter
 from hpc_dl.world import current
 
-pytestmark = pytest.mark.system
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.ranks(2, device="sim"),
+    pytest.mark.ranks(2, device=("mock", "gpu"), suite="slow"),
+]
 
 STEPS = 2
 

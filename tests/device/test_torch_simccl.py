@@ -13,10 +13,7 @@ from waiting import wait_until
 
 import hpc_dl.torch as hvd
 
-pytestmark = [
-    pytest.mark.system,
-    pytest.mark.skipif(not simulator.is_installed(), reason="tests the simulator itself"),
-]
+pytestmark = [pytest.mark.system, pytest.mark.ranks(2, device="sim")]
 planted = pytest.mark.parametrize("planted", [True, False])
 
 

@@ -13,7 +13,11 @@ import simulator
 import torch
 from torch import nn
 
-pytestmark = pytest.mark.system
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.ranks(2, device="sim"),
+    pytest.mark.ranks(2, device=("mock", "gpu"), suite="slow"),
+]
 
 simulated = pytest.mark.skipif(not simulator.is_installed(), reason="tests the simulator itself")
 

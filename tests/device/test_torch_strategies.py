@@ -16,7 +16,11 @@ from hpc_dl.strategies.periodic import Periodic
 from hpc_dl.sync import chunks, reducer
 from hpc_dl.sync import reducer_cache as reducers
 
-pytestmark = pytest.mark.system
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.ranks(2, device="sim"),
+    pytest.mark.ranks(2, device=("mock", "gpu"), suite="slow"),
+]
 
 ON_DEVICE = [
     "local_sgd:every=2",

@@ -10,7 +10,11 @@ import hpc_dl.torch as hvd
 from hpc_dl.torch import sync_batch_norm as device_batch_norm
 from hpc_dl.world import current
 
-pytestmark = pytest.mark.system
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.ranks(2, device="sim"),
+    pytest.mark.ranks(2, device=("mock", "gpu"), suite="slow"),
+]
 
 
 @pytest.fixture(params=["fused", "unfused"])

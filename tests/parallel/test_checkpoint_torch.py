@@ -10,6 +10,15 @@ import hpc_dl.torch as hvd
 from hpc_dl.checkpoint.parts import part_of
 from hpc_dl.compress import unchecked
 
+pytestmark = [
+    pytest.mark.ranks(2),
+    pytest.mark.ranks(3, suite="system"),
+    pytest.mark.ranks(1, suite="slow"),
+    pytest.mark.ranks(1, 2, 3, comm="horovod", suite="slow"),
+    pytest.mark.ranks(2, device="sim", suite="system"),
+    pytest.mark.ranks(2, device=("mock", "gpu"), suite="slow"),
+]
+
 OPTIMIZERS = {
     "sgd": lambda p: torch.optim.SGD(p, 0.05, momentum=0.9),
     "adam": lambda p: torch.optim.Adam(p, 0.01),

@@ -15,7 +15,17 @@ from hpc_dl.checkpoint.tracked import TrackedObjects
 from hpc_dl.sync.zero import partition as division
 
 # Keras' own variables on torch, with NumPy 2.
-pytestmark = pytest.mark.filterwarnings("ignore:__array__ implementation:DeprecationWarning")
+pytestmark = [
+    pytest.mark.ranks(2, backend="tensorflow"),
+    pytest.mark.ranks(2, backend="torch", suite="system"),
+    pytest.mark.ranks(2, backend="jax", suite="system"),
+    pytest.mark.ranks(1, 3, backend=("tensorflow", "torch"), suite="slow"),
+    pytest.mark.ranks(1, 2, 3, comm="horovod", backend=("tensorflow", "torch"), suite="slow"),
+    pytest.mark.ranks(2, backend="torch", device="sim", suite="system"),
+    pytest.mark.ranks(2, backend="torch", device=("mock", "gpu"), suite="slow"),
+    pytest.mark.ranks(2, backend="tensorflow", device="gpu"),
+    pytest.mark.filterwarnings("ignore:__array__ implementation:DeprecationWarning"),
+]
 
 SAMPLES, BATCH, EPOCHS = 24, 4, 4
 STEPS = SAMPLES // BATCH

@@ -10,6 +10,15 @@ import hpc_dl.torch as hvd
 from hpc_dl.checkpoint import Checkpointer
 from hpc_dl.checkpoint.format.tensors import TensorFile
 
+pytestmark = [
+    pytest.mark.ranks(2),
+    pytest.mark.ranks(3, suite="system"),
+    pytest.mark.ranks(1, suite="slow"),
+    pytest.mark.ranks(1, 2, 3, comm="horovod", suite="slow"),
+    pytest.mark.ranks(2, device="sim", suite="system"),
+    pytest.mark.ranks(2, device=("mock", "gpu"), suite="slow"),
+]
+
 STEPS = 9
 
 

@@ -20,6 +20,16 @@ from hpc_dl.reduce import reshard
 from hpc_dl.testing.same import assert_same_bytes
 from hpc_dl.world import current
 
+pytestmark = [
+    pytest.mark.ranks(4, suite="slow"),
+    pytest.mark.ranks(2),
+    pytest.mark.ranks(3, suite="system"),
+    pytest.mark.ranks(1, suite="slow"),
+    pytest.mark.ranks(1, 2, 3, comm="horovod", suite="slow"),
+    pytest.mark.ranks(2, device="sim", suite="system"),
+    pytest.mark.ranks(2, device=("mock", "gpu"), suite="slow"),
+]
+
 SPECS = (
     "bf16:error_feedback=fp32",
     "fp8",

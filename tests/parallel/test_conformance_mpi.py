@@ -5,7 +5,6 @@ which with three ranks makes nodes of different size.
 """
 
 import gc
-import os
 import re
 import time
 from collections import Counter
@@ -25,10 +24,12 @@ from hpc_dl.testing.conformance import CommunicatorConformance, PointToPointConf
 from hpc_dl.testing.conformance.allreduce import AllreduceConformance
 from hpc_dl.testing.conformance.gathers import GathersConformance
 
-pytestmark = pytest.mark.system
-
-if os.environ.get("HPC_DL_COMM", "mpi").partition(":")[0] != "mpi":
-    pytest.skip("HPC_DL_COMM asks for another communicator", allow_module_level=True)
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.ranks(4, suite="slow"),
+    pytest.mark.ranks(2),
+    pytest.mark.ranks(1, 3, suite="slow"),
+]
 
 KB, MB = 1 << 10, 1 << 20
 
@@ -101,6 +102,7 @@ class TestNodesOfOne(Mpi):
         assert (comm.local_rank, comm.cross_rank) == (0, comm.rank)
 
 
+@pytest.mark.ranks(3)
 class TestNodesOfTwo(Mpi):
     """First in shared memory, then between nodes, in pieces of 16 MB."""
 

@@ -16,6 +16,13 @@ from hpc_dl.checkpoint import Checkpointer
 from hpc_dl.checkpoint.export.dcp import load_dcp
 from hpc_dl.cli import main
 
+pytestmark = [
+    pytest.mark.ranks(2),
+    pytest.mark.ranks(3, suite="system"),
+    pytest.mark.ranks(1, suite="slow"),
+    pytest.mark.ranks(1, 2, 3, comm="horovod", suite="slow"),
+]
+
 
 @pytest.fixture
 def folder(tmp_path):

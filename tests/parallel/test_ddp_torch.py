@@ -20,6 +20,15 @@ from hpc_dl.checkpoint import Checkpointer
 from hpc_dl.compress import policy_of
 from hpc_dl.errors import OptionError, ReplicaDivergenceError
 
+pytestmark = [
+    pytest.mark.ranks(2),
+    pytest.mark.ranks(3, suite="system"),
+    pytest.mark.ranks(1, suite="slow"),
+    pytest.mark.ranks(1, 2, 3, comm="horovod", suite="slow"),
+    pytest.mark.ranks(2, device="sim", suite="system"),
+    pytest.mark.ranks(2, device=("mock", "gpu"), suite="slow"),
+]
+
 STEPS = 5
 SPECS = ("int8:error_feedback=fp32", "onebit", "topk:ratio=0.05", "powersgd:rank=2")
 #: Options of DistributedDataParallel; small buckets, so that it rebuilds them after the first step.

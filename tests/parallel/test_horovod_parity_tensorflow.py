@@ -3,11 +3,15 @@
 import numpy as np
 import pytest
 import tensorflow as tf
-from worlds import only_in_the_whole
 
 import hpc_dl.tensorflow as hvd
 
-pytestmark = pytest.mark.system
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.needs("horovod"),
+    pytest.mark.ranks(2, comm=("mpi", "horovod"), backend="tensorflow"),
+    pytest.mark.ranks(3, comm=("mpi", "horovod"), backend="tensorflow", suite="slow"),
+]
 
 horovod = pytest.importorskip("horovod.tensorflow", reason="Horovod is not built for TensorFlow")
 
@@ -18,7 +22,6 @@ ROWS = 40
 def _worlds():
     hvd.init()
     horovod.init()
-    only_in_the_whole(hvd.size(), horovod.size())
     assert (horovod.rank(), horovod.size()) == (hvd.rank(), hvd.size())
 
 

@@ -4,11 +4,15 @@ import numpy as np
 import pytest
 import torch
 from torch_training import batch, furthest, loss_of, model
-from worlds import only_in_the_whole
 
 import hpc_dl.torch as hvd
 
-pytestmark = pytest.mark.system
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.needs("horovod"),
+    pytest.mark.ranks(2, comm=("mpi", "horovod")),
+    pytest.mark.ranks(3, comm=("mpi", "horovod"), suite="slow"),
+]
 
 horovod = pytest.importorskip("horovod.torch", reason="Horovod is not built for torch")
 
@@ -21,7 +25,6 @@ ROWS, STEPS = 24, 5
 def _worlds():
     hvd.init()
     horovod.init()
-    only_in_the_whole(hvd.size(), horovod.size())
     assert (horovod.rank(), horovod.size()) == (hvd.rank(), hvd.size())
 
 

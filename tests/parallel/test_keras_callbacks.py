@@ -17,7 +17,15 @@ from hpc_dl.observe.heartbeat import read_run_position
 from hpc_dl.world import reports
 
 # Keras' own variables on torch, with NumPy 2.
-pytestmark = pytest.mark.filterwarnings("ignore:__array__ implementation:DeprecationWarning")
+pytestmark = [
+    pytest.mark.ranks(2, backend="tensorflow"),
+    pytest.mark.ranks(2, backend="torch", suite="system"),
+    pytest.mark.ranks(2, backend="jax", suite="system"),
+    pytest.mark.ranks(1, 3, backend=("tensorflow", "torch"), suite="slow"),
+    pytest.mark.ranks(1, 2, 3, comm="horovod", backend=("tensorflow", "torch"), suite="slow"),
+    pytest.mark.ranks(2, backend="tensorflow", device="gpu"),
+    pytest.mark.filterwarnings("ignore:__array__ implementation:DeprecationWarning"),
+]
 
 
 @pytest.fixture(autouse=True)
@@ -138,6 +146,7 @@ def test_arrays_among_the_metrics_are_averaged():
     assert logs["loss"] == pytest.approx((hvd.size() - 1) / 2)
 
 
+@pytest.mark.skipif(BACKEND == "jax", reason="the ranks share one seed")
 def test_each_rank_keeps_its_seeds(rows):
     """Ranks with different seeds still draw different masks."""
     net = keras.Sequential(
@@ -271,6 +280,7 @@ def test_broadcast_comes_before_the_first_batch_of_a_built_model(rows):
     assert furthest(expected.get_weights(), net.get_weights()) <= 1e-4
 
 
+@pytest.mark.skipif(BACKEND == "jax", reason="JAX refuses this option")
 def test_local_variables_are_not_broadcast(rows):
     net = model(seed=hvd.rank())
     before = net.get_weights()

@@ -1,23 +1,20 @@
 """What only Keras on JAX has to get right: one XLA program trains on the batches of all ranks."""
 
-import os
 import re
 import threading
-
-import pytest
-
-if os.environ.get("KERAS_BACKEND") != "jax":
-    pytest.skip("of the JAX backend", allow_module_level=True)
 
 import jax
 import keras
 import numpy as np
+import pytest
 from keras import layers
 from keras_training import batch, equal_on_all_ranks, furthest, model, shard
 
 import hpc_dl.keras as hvd
 from hpc_dl.errors import MismatchError, ReplicaDivergenceError, UnsupportedError
 from hpc_dl.world import Group
+
+pytestmark = [pytest.mark.system, pytest.mark.ranks(2, backend="jax")]
 
 SGD = keras.optimizers.SGD
 

@@ -5,7 +5,8 @@ from contextlib import contextmanager
 import keras
 import numpy as np
 import pytest
-from keras_training import BACKEND, batch, equal_on_all_ranks
+from harness.components import missing
+from keras_training import batch, equal_on_all_ranks
 
 import hpc_dl.keras as hvd
 from hpc_dl.checkpoint import Checkpointer
@@ -13,13 +14,18 @@ from hpc_dl.checkpoint.parts import generators, part_of
 from hpc_dl.checkpoint.store import Store
 from hpc_dl.errors import CheckpointError
 
-if BACKEND != "torch" or not hasattr(keras.src.backend.distribution_lib, "DTensorLayout"):
-    pytest.skip("Keras divides variables on torch from 3.16 on", allow_module_level=True)
+if not hasattr(keras.src.backend.distribution_lib, "DTensorLayout"):
+    missing("install Keras 3.16 or newer, which divides variables on torch")
 
 import torch.distributed as dist
 
 # Keras' own variables on torch, with NumPy 2.
-pytestmark = pytest.mark.filterwarnings("ignore:__array__ implementation:DeprecationWarning")
+pytestmark = [
+    pytest.mark.ranks(2, backend="torch"),
+    pytest.mark.ranks(1, 3, backend="torch", suite="slow"),
+    pytest.mark.ranks(1, 2, 3, comm="horovod", backend="torch", suite="slow"),
+    pytest.mark.filterwarnings("ignore:__array__ implementation:DeprecationWarning"),
+]
 
 COLUMNS = {
     ".*hidden/kernel": (None, "model"),

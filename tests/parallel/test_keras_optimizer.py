@@ -27,7 +27,15 @@ from hpc_dl.errors import MismatchError, OptionError, ReplicaDivergenceError, Un
 from hpc_dl.keras.backend import to_numpy
 
 # Keras' own variables on torch, with NumPy 2.
-pytestmark = pytest.mark.filterwarnings("ignore:__array__ implementation:DeprecationWarning")
+pytestmark = [
+    pytest.mark.ranks(2, backend="tensorflow"),
+    pytest.mark.ranks(2, backend="torch", suite="system"),
+    pytest.mark.ranks(2, backend="jax", suite="system"),
+    pytest.mark.ranks(1, 3, backend=("tensorflow", "torch"), suite="slow"),
+    pytest.mark.ranks(1, 2, 3, comm="horovod", backend=("tensorflow", "torch"), suite="slow"),
+    pytest.mark.ranks(2, backend="tensorflow", device="gpu"),
+    pytest.mark.filterwarnings("ignore:__array__ implementation:DeprecationWarning"),
+]
 
 needs_tensorflow = pytest.mark.skipif(BACKEND != "tensorflow", reason="of the TensorFlow backend")
 
@@ -97,6 +105,7 @@ def test_fit_in_a_graph_is_exact_and_several_steps_run_in_one_call(rows):
     assert equal_on_all_ranks(together)
 
 
+@pytest.mark.skipif(BACKEND == "jax", reason="JAX refuses this option")
 @pytest.mark.usefixtures("_double")
 @pytest.mark.parametrize("average", [False, True])
 def test_backward_passes_are_added_up_before_they_are_sent(average, rows):
@@ -119,6 +128,7 @@ def test_backward_passes_are_added_up_before_they_are_sent(average, rows):
     assert int(to_numpy(optimizer.iterations)) == 2
 
 
+@pytest.mark.skipif(BACKEND == "jax", reason="JAX refuses this option")
 @needs_tensorflow
 def test_backward_passes_in_a_graph(rows):
     optimizer = hvd.DistributedOptimizer(
@@ -132,6 +142,7 @@ def test_backward_passes_in_a_graph(rows):
     assert equal_on_all_ranks(together)
 
 
+@pytest.mark.skipif(BACKEND == "jax", reason="XLA has no buckets")
 @pytest.mark.usefixtures("_double")
 @pytest.mark.parametrize("groups", [1, 3, "lists"])
 def test_groups_do_not_change_the_result(groups, rows):
@@ -150,6 +161,7 @@ def test_groups_do_not_change_the_result(groups, rows):
             assert together in [{p.name for p in bucket.parameters} for bucket in layout.buckets]
 
 
+@pytest.mark.skipif(BACKEND == "jax", reason="JAX refuses this option")
 def test_backward_passes_are_of_the_same_variables():
     a, b = keras.Variable([1.0]), keras.Variable([2.0])
     optimizer = hvd.DistributedOptimizer(keras.optimizers.SGD(0.1), backward_passes_per_step=2)
@@ -162,6 +174,7 @@ def test_backward_passes_are_of_the_same_variables():
         optimizer.apply([one, one], [b, a])
 
 
+@pytest.mark.skipif(BACKEND == "jax", reason="JAX refuses this option")
 def test_some_layers_can_be_each_ranks_own(rows):
     net = model(seed=0)
     own = net.layers[-1]
@@ -181,6 +194,7 @@ def test_some_layers_can_be_each_ranks_own(rows):
         )
 
 
+@pytest.mark.skipif(BACKEND == "jax", reason="XLA has no buckets")
 def test_a_deleted_optimizer_leaves_no_buckets(rows):
     group = hvd.global_process_set.group()
     before = buckets(group)
@@ -196,6 +210,7 @@ def test_a_deleted_optimizer_leaves_no_buckets(rows):
         assert are_gone(group, marks)
 
 
+@pytest.mark.skipif(BACKEND == "jax", reason="JAX refuses this option")
 @pytest.mark.parametrize(("compression", "tolerance"), [("fp16", 2e-3), ("bf16", 2e-2)])
 def test_compression_rounds_and_replicas_stay_equal(compression, tolerance, rows):
     alone = train_alone(OPTIMIZERS["sgd"], 3, rows)
@@ -206,6 +221,7 @@ def test_compression_rounds_and_replicas_stay_equal(compression, tolerance, rows
         assert furthest(alone, together) > 0
 
 
+@pytest.mark.skipif(BACKEND == "jax", reason="JAX refuses this option")
 @pytest.mark.usefixtures("_double")
 def test_predivision_does_not_change_the_result(rows):
     alone = train_alone(OPTIMIZERS["sgd"], 2, rows)
@@ -213,6 +229,7 @@ def test_predivision_does_not_change_the_result(rows):
     assert furthest(alone, together) <= 1e-10
 
 
+@pytest.mark.skipif(BACKEND == "jax", reason="JAX refuses this option")
 @pytest.mark.usefixtures("_double")
 def test_sum_is_size_times_the_average(rows):
     def larger():
@@ -312,6 +329,7 @@ def test_rows_are_compressed_as_auto_has_chosen(in_graph, monkeypatch):
     assert half <= steps[-1] <= half + bias
 
 
+@pytest.mark.skipif(BACKEND == "jax", reason="JAX refuses a custom loop")
 @pytest.mark.filterwarnings("ignore:Gradients do not exist:UserWarning")
 def test_a_variable_without_a_gradient_is_left_alone(rows):
     net = model()
@@ -325,6 +343,7 @@ def test_a_variable_without_a_gradient_is_left_alone(rows):
     assert equal_on_all_ranks(after)
 
 
+@pytest.mark.skipif(BACKEND == "jax", reason="JAX refuses this option")
 def test_local_variables_keep_their_own_gradient():
     shared, own = (keras.Variable(np.zeros(3), dtype="float32", name=n) for n in "ab")
     optimizer = hvd.DistributedOptimizer(keras.optimizers.SGD(1.0))
@@ -337,6 +356,7 @@ def test_local_variables_keep_their_own_gradient():
     np.testing.assert_allclose(to_numpy(own), -local, rtol=1e-6)
 
 
+@pytest.mark.skipif(BACKEND == "jax", reason="JAX refuses this option")
 def test_a_process_set_trains_among_itself():
     if hvd.size() == 1:
         pytest.skip("one rank has no smaller set of ranks")
@@ -351,6 +371,7 @@ def test_a_process_set_trains_among_itself():
         hvd.remove_process_set(half)
 
 
+@pytest.mark.skipif(BACKEND == "jax", reason="JAX refuses a custom loop")
 def test_ranks_with_other_variables_learn_which():
     if hvd.size() == 1:
         pytest.skip("one rank cannot differ from itself")
@@ -360,6 +381,7 @@ def test_ranks_with_other_variables_learn_which():
         apply(optimizer, [keras.ops.ones(2)], [variable])
 
 
+@pytest.mark.skipif(BACKEND == "jax", reason="JAX refuses a custom loop")
 @pytest.mark.filterwarnings("ignore:Gradients do not exist:UserWarning")
 def test_a_gradient_that_one_rank_lacks_is_named():
     if hvd.size() == 1:
@@ -371,6 +393,7 @@ def test_a_gradient_that_one_rank_lacks_is_named():
         apply(optimizer, [keras.ops.ones(2), second], pair)
 
 
+@pytest.mark.skipif(BACKEND == "jax", reason="JAX refuses a custom loop")
 def test_overflow_on_one_rank_skips_the_step_on_all(rows):
     net = model()
     scaler = keras.optimizers.LossScaleOptimizer(keras.optimizers.SGD(0.1), initial_scale=8.0)
@@ -386,6 +409,7 @@ def test_overflow_on_one_rank_skips_the_step_on_all(rows):
     assert furthest(alone, net.get_weights()) <= 2e-4
 
 
+@pytest.mark.skipif(BACKEND == "jax", reason="JAX refuses a custom loop")
 def test_loss_scaling_around_a_distributed_optimizer_is_refused(rows):
     net = model()
     inner = hvd.DistributedOptimizer(keras.optimizers.SGD(0.1))
@@ -394,6 +418,7 @@ def test_loss_scaling_around_a_distributed_optimizer_is_refused(rows):
         apply(outer, gradients(net, *shard(0, rows)), net.trainable_variables)
 
 
+@pytest.mark.skipif(BACKEND == "jax", reason="the guard runs after a step, not during the next")
 def test_the_guard_finds_replicas_that_differ(rows):
     net = model()
     optimizer = hvd.DistributedOptimizer(keras.optimizers.SGD(0.1))
@@ -436,6 +461,7 @@ def test_a_model_that_keras_divides_is_refused():
         hvd.DistributedOptimizer(keras.optimizers.SGD())
 
 
+@pytest.mark.skipif(BACKEND == "jax", reason="JAX refuses this option")
 def test_bad_options_are_named():
     sgd = keras.optimizers.SGD
     with pytest.raises(OptionError, match="pass a Keras optimizer"):

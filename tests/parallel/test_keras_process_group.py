@@ -4,17 +4,18 @@ from contextlib import contextmanager
 
 import keras
 import pytest
-from keras_training import BACKEND, batch, equal_on_all_ranks, furthest, model, shard
+import torch.distributed as dist
+from keras_training import batch, equal_on_all_ranks, furthest, model, shard
 
 import hpc_dl.keras as hvd
 
-if BACKEND != "torch":
-    pytest.skip("only Keras on torch wraps models by itself", allow_module_level=True)
-
-import torch.distributed as dist
-
 # Keras' own variables on torch, with NumPy 2.
-pytestmark = pytest.mark.filterwarnings("ignore:__array__ implementation:DeprecationWarning")
+pytestmark = [
+    pytest.mark.ranks(2, backend="torch"),
+    pytest.mark.ranks(1, 3, backend="torch", suite="slow"),
+    pytest.mark.ranks(1, 2, 3, comm="horovod", backend="torch", suite="slow"),
+    pytest.mark.filterwarnings("ignore:__array__ implementation:DeprecationWarning"),
+]
 
 
 @contextmanager

@@ -13,7 +13,15 @@ from hpc_dl.errors import MismatchError, OptionError, UnsupportedError
 from hpc_dl.keras.backend import to_numpy
 
 # Keras' own variables on torch, with NumPy 2.
-pytestmark = pytest.mark.filterwarnings("ignore:__array__ implementation:DeprecationWarning")
+pytestmark = [
+    pytest.mark.ranks(2, backend="tensorflow"),
+    pytest.mark.ranks(2, backend="torch", suite="system"),
+    pytest.mark.ranks(2, backend="jax", suite="system"),
+    pytest.mark.ranks(1, 3, backend=("tensorflow", "torch"), suite="slow"),
+    pytest.mark.ranks(1, 2, 3, comm="horovod", backend=("tensorflow", "torch"), suite="slow"),
+    pytest.mark.ranks(2, backend="tensorflow", device="gpu"),
+    pytest.mark.filterwarnings("ignore:__array__ implementation:DeprecationWarning"),
+]
 
 
 @pytest.fixture(autouse=True)
@@ -164,6 +172,7 @@ def test_optimizers_in_attributes_are_broadcast():
     assert int(to_numpy(pair.for_one.iterations)) == hvd.size()
 
 
+@pytest.mark.skipif(BACKEND == "jax", reason="JAX refuses a custom loop")
 @pytest.mark.parametrize("passes", [1, 2])
 def test_scales_of_float8_are_those_of_the_largest_values(passes):
     net = keras.Sequential([keras.Input((4,)), keras.layers.Dense(1)])
@@ -180,6 +189,7 @@ def test_scales_of_float8_are_those_of_the_largest_values(passes):
     np.testing.assert_allclose(to_numpy(dense.inputs_scale), largest / 448, rtol=1e-6)
 
 
+@pytest.mark.skipif(BACKEND == "jax", reason="JAX refuses this option")
 def test_float8_does_not_go_with_other_strategies():
     net = keras.Sequential([keras.Input((4,)), keras.layers.Dense(1)])
     net.quantize("float8")

@@ -1,28 +1,25 @@
 """Keras 2 (tf_keras) on real ranks, beside Keras 3 in one process; true for any number of ranks."""
 
-import os
-
 import keras
 import numpy as np
 import pytest
+import tensorflow as tf
+import tf_keras
 
 import hpc_dl.keras as hvd
+import hpc_dl.tensorflow.keras
 from hpc_dl.checkpoint import Checkpointer
 from hpc_dl.core.keras_api import build_optimizer, keras_version, optimizer_variables
 from hpc_dl.core.launcher_env import AS_HOROVOD
 from hpc_dl.errors import MismatchError, OptionError, UnsupportedError
 
-if os.environ.get("KERAS_BACKEND", "tensorflow") != "tensorflow":
-    pytest.skip("Keras 2 runs on TensorFlow", allow_module_level=True)
-
-import tensorflow as tf
-import tf_keras
-
-import hpc_dl.tensorflow.keras
-
 # Keras 2 warns of its own files and of NumPy's changes.
 pytestmark = [
     pytest.mark.system,
+    pytest.mark.ranks(2, backend="tensorflow"),
+    pytest.mark.ranks(1, 3, backend="tensorflow", suite="slow"),
+    pytest.mark.ranks(1, 2, 3, comm="horovod", backend="tensorflow", suite="slow"),
+    pytest.mark.ranks(2, backend="tensorflow", device="gpu"),
     pytest.mark.filterwarnings("ignore::UserWarning", "ignore::DeprecationWarning"),
 ]
 

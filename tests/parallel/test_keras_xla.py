@@ -1,27 +1,24 @@
 """``jit_compile=True`` on TensorFlow, in Keras 3 and Keras 2, against one process."""
 
-import os
-
 import keras
 import numpy as np
 import pytest
-
-import hpc_dl.keras as hvd
-
-if os.environ.get("KERAS_BACKEND", "tensorflow") != "tensorflow":
-    pytest.skip("only TensorFlow needs help to compile a step", allow_module_level=True)
-
 import tensorflow as tf
 import tf_keras
 from keras_training import equal_on_all_ranks, furthest
 from tensorflow.python.ops import control_flow_util
 
+import hpc_dl.keras as hvd
 import hpc_dl.tensorflow
 from hpc_dl.errors import UnsupportedError
 from hpc_dl.keras import xla
 
 pytestmark = [
     pytest.mark.system,
+    pytest.mark.ranks(2, backend="tensorflow"),
+    pytest.mark.ranks(1, 3, backend="tensorflow", suite="slow"),
+    pytest.mark.ranks(1, 2, 3, comm="horovod", backend="tensorflow", suite="slow"),
+    pytest.mark.ranks(2, backend="tensorflow", device="gpu"),
     pytest.mark.filterwarnings("ignore::UserWarning", "ignore::DeprecationWarning"),
 ]
 

@@ -16,7 +16,12 @@ from hpc_dl.errors import OptionError, UnsupportedError
 from hpc_dl.sync import options as pairing
 from hpc_dl.world import current
 
-pytestmark = pytest.mark.system
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.ranks(2),
+    pytest.mark.ranks(1, 3, suite="slow"),
+    pytest.mark.ranks(1, 2, 3, comm="horovod", suite="slow"),
+]
 
 KINDS = {"adam": hvd.OneBitAdam, "lamb": hvd.OneBitLamb}
 

@@ -15,6 +15,13 @@ from hpc_dl.sync.bucket_compression import BucketCompression
 from hpc_dl.sync.replica_guard import check_replicas
 from hpc_dl.world import CallSignature, Group
 
+pytestmark = [
+    pytest.mark.ranks(2),
+    pytest.mark.ranks(3, suite="system"),
+    pytest.mark.ranks(1, suite="slow"),
+    pytest.mark.ranks(1, 2, 3, comm="horovod", suite="slow"),
+]
+
 F32, F64 = np.dtype(np.float32), np.dtype(np.float64)
 SIZES = [300_000, 7, 200_000, 1, 90_001, 0, 64_000, 12]
 LAYOUT = plan(

@@ -9,6 +9,11 @@ from hpc_dl.checkpoint import Checkpointer
 
 pytestmark = [
     pytest.mark.slow,
+    pytest.mark.ranks(2, backend=("tensorflow", "torch")),
+    pytest.mark.ranks(2, backend="jax"),
+    pytest.mark.ranks(1, 3, backend=("tensorflow", "torch"), suite="slow"),
+    pytest.mark.ranks(1, 2, 3, comm="horovod", backend=("tensorflow", "torch"), suite="slow"),
+    pytest.mark.ranks(2, backend="tensorflow", device="gpu"),
     pytest.mark.filterwarnings("ignore:__array__ implementation:DeprecationWarning"),
 ]
 STEPS, EPOCHS = 6, 3

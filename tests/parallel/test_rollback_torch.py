@@ -14,7 +14,12 @@ from hpc_dl.checkpoint.stop import SIGNALS
 from hpc_dl.errors import TrainingDivergedError
 from hpc_dl.world import current
 
-pytestmark = pytest.mark.system
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.ranks(2),
+    pytest.mark.ranks(1, 3, suite="slow"),
+    pytest.mark.ranks(1, 2, 3, comm="horovod", suite="slow"),
+]
 
 STEPS = 16
 slow = pytest.mark.slow

@@ -10,6 +10,13 @@ from stored_training import SAVED_STEP, VALUES, Training
 import hpc_dl.torch as hvd
 from hpc_dl.checkpoint import Checkpointer
 
+pytestmark = [
+    pytest.mark.ranks(2),
+    pytest.mark.ranks(3, suite="system"),
+    pytest.mark.ranks(1, suite="slow"),
+    pytest.mark.ranks(1, 2, 3, comm="horovod", suite="slow"),
+]
+
 STORED = Path(__file__).parents[1] / "golden" / "stored"
 
 

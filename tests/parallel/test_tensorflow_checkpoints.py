@@ -16,6 +16,13 @@ from hpc_dl.checkpoint.parts import part_of
 from hpc_dl.compress import policy_of
 from hpc_dl.errors import CheckpointError
 
+pytestmark = [
+    pytest.mark.ranks(2, backend="tensorflow"),
+    pytest.mark.ranks(1, 3, backend="tensorflow", suite="slow"),
+    pytest.mark.ranks(1, 2, 3, comm="horovod", backend="tensorflow", suite="slow"),
+    pytest.mark.ranks(2, backend="tensorflow", device="gpu"),
+]
+
 SEEDS = itertools.count(100)
 
 

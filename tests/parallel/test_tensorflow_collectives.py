@@ -17,6 +17,13 @@ from hpc_dl.errors import MismatchError, OptionError, UnsupportedError
 from hpc_dl.tensorflow import collectives, fusion
 from hpc_dl.world import current
 
+pytestmark = [
+    pytest.mark.ranks(2, backend="tensorflow"),
+    pytest.mark.ranks(1, 3, backend="tensorflow", suite="slow"),
+    pytest.mark.ranks(1, 2, 3, comm="horovod", backend="tensorflow", suite="slow"),
+    pytest.mark.ranks(2, backend="tensorflow", device="gpu"),
+]
+
 
 @pytest.fixture(autouse=True)
 def _world():

@@ -10,6 +10,12 @@ from hpc_dl.errors import LaunchError
 from hpc_dl.tensorflow import devices
 from hpc_dl.world import current
 
+pytestmark = [
+    pytest.mark.ranks(2, backend="tensorflow"),
+    pytest.mark.ranks(1, 3, backend="tensorflow", suite="slow"),
+    pytest.mark.ranks(2, backend="tensorflow", device="gpu"),
+]
+
 
 @pytest.fixture
 def init_with_gpus(monkeypatch):

@@ -13,7 +13,13 @@ import hpc_dl.tensorflow as hvd
 from hpc_dl.errors import OptionError, UnsupportedError
 from hpc_dl.tensorflow import sessions
 
-pytestmark = pytest.mark.system
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.ranks(2, backend="tensorflow"),
+    pytest.mark.ranks(1, 3, backend="tensorflow", suite="slow"),
+    pytest.mark.ranks(1, 2, 3, comm="horovod", backend="tensorflow", suite="slow"),
+    pytest.mark.ranks(2, backend="tensorflow", device="gpu"),
+]
 
 v1 = tf.compat.v1
 #: With one thread, a collective that blocked it would deadlock.
@@ -93,6 +99,8 @@ def test_independent_collectives_pair_up_in_any_order(graph, threads):
     assert unfed.shape == ()
 
 
+@pytest.mark.slow
+@pytest.mark.ranks(3, backend="tensorflow")
 def test_overlapping_process_sets_do_not_block_each_other(session):
     if hvd.size() < 3:
         pytest.skip("the sets would be the same")

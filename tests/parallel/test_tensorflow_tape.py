@@ -17,6 +17,13 @@ from hpc_dl.errors import MismatchError, OptionError, ReplicaDivergenceError
 from hpc_dl.reduce import Traffic
 from hpc_dl.tensorflow import host
 
+pytestmark = [
+    pytest.mark.ranks(2, backend="tensorflow"),
+    pytest.mark.ranks(1, 3, backend="tensorflow", suite="slow"),
+    pytest.mark.ranks(1, 2, 3, comm="horovod", backend="tensorflow", suite="slow"),
+    pytest.mark.ranks(2, backend="tensorflow", device="gpu"),
+]
+
 
 @pytest.fixture(autouse=True)
 def _world():
@@ -216,6 +223,8 @@ def test_reading_a_tapes_state_on_one_rank_starts_no_reduction(caplog):
     assert ("the loss is 9, and was 1" in caplog.text) == (hvd.size() > 1 and hvd.rank() == 0)
 
 
+@pytest.mark.slow
+@pytest.mark.ranks(3, backend="tensorflow")
 def test_a_removed_process_set_keeps_no_memory():
     if hvd.size() < 3:
         pytest.skip("a set of one rank reduces nothing, and one of all ranks is there already")

@@ -8,7 +8,6 @@ import contextlib
 import functools
 import itertools
 import math
-import os
 import random
 import tempfile
 from datetime import timedelta
@@ -24,10 +23,12 @@ from torch.nn.parallel import DistributedDataParallel
 import hpc_dl.torch as hvd
 from hpc_dl.errors import MismatchError
 
-if os.environ.get("HPC_DL_COMM", "mpi").partition(":")[0] != "mpi":
-    pytest.skip("this backend does not depend on HPC_DL_COMM", allow_module_level=True)
-
-pytestmark = [pytest.mark.system, pytest.mark.filterwarnings("ignore:.*deprecated:FutureWarning")]
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.ranks(2),
+    pytest.mark.ranks(1, 3, suite="slow"),
+    pytest.mark.filterwarnings("ignore:.*deprecated:FutureWarning"),
+]
 
 TIMEOUT = timedelta(seconds=60)
 TRANSPORTS = {

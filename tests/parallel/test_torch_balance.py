@@ -3,11 +3,19 @@
 import time
 
 import numpy as np
+import pytest
 import torch
 from torch.utils.data import DataLoader, TensorDataset
 
 import hpc_dl.torch as hvd
 from hpc_dl.data import ShardedSampler, permutation
+
+pytestmark = [
+    pytest.mark.ranks(2),
+    pytest.mark.ranks(3, suite="system"),
+    pytest.mark.ranks(1, suite="slow"),
+    pytest.mark.ranks(1, 2, 3, comm="horovod", suite="slow"),
+]
 
 #: Seconds for each sample, of which the last rank needs four times as many.
 BATCH, STEPS, SECONDS = 16, 20, 5e-4

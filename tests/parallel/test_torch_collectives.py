@@ -9,6 +9,16 @@ from hpc_dl.comm import Op, make
 from hpc_dl.errors import MismatchError, OptionError
 from hpc_dl.world import current
 
+pytestmark = [
+    pytest.mark.ranks(4, suite="slow"),
+    pytest.mark.ranks(2),
+    pytest.mark.ranks(3, suite="system"),
+    pytest.mark.ranks(1, suite="slow"),
+    pytest.mark.ranks(1, 2, 3, comm="horovod", suite="slow"),
+    pytest.mark.ranks(2, device="sim", suite="system"),
+    pytest.mark.ranks(2, device=("mock", "gpu"), suite="slow"),
+]
+
 FLOATS = [torch.float16, torch.bfloat16, torch.float32, torch.float64]
 INTS = [torch.uint8, torch.int8, torch.int16, torch.int32, torch.int64]
 

@@ -13,7 +13,14 @@ from hpc_dl.data import ShardedSampler
 from hpc_dl.errors import UnsupportedError
 from hpc_dl.world import reports
 
-pytestmark = [pytest.mark.system, pytest.mark.filterwarnings(*TORCH_WARNINGS)]
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.ranks(2),
+    pytest.mark.ranks(1, 3, suite="slow"),
+    pytest.mark.ranks(1, 2, 3, comm="horovod", suite="slow"),
+    pytest.mark.ranks(2, device=("sim", "mock", "gpu"), suite="slow"),
+    pytest.mark.filterwarnings(*TORCH_WARNINGS),
+]
 
 
 class Halves:

@@ -11,7 +11,14 @@ import hpc_dl.torch as hvd
 from hpc_dl.errors import MismatchError, NotInitializedError, OptionError, UnsupportedError
 from hpc_dl.world import collectives as shared
 
-pytestmark = [pytest.mark.system, pytest.mark.filterwarnings(*TORCH_WARNINGS)]
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.ranks(2),
+    pytest.mark.ranks(1, 3, suite="slow"),
+    pytest.mark.ranks(1, 2, 3, comm="horovod", suite="slow"),
+    pytest.mark.ranks(2, device=("sim", "mock", "gpu"), suite="slow"),
+    pytest.mark.filterwarnings(*TORCH_WARNINGS),
+]
 INDUCTOR = pytest.param("inductor", marks=pytest.mark.slow)
 
 

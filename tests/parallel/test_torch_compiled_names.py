@@ -15,7 +15,12 @@ from hpc_dl.checkpoint.store import Store
 from hpc_dl.compress import only
 from hpc_dl.core import compiled_names
 
-pytestmark = pytest.mark.system
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.ranks(2),
+    pytest.mark.ranks(1, 3, suite="slow"),
+    pytest.mark.ranks(1, 2, 3, comm="horovod", suite="slow"),
+]
 
 
 @pytest.fixture(autouse=True)

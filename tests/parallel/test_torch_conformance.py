@@ -1,6 +1,5 @@
 """The communicator over Horovod's build for torch passes the suite."""
 
-import os
 from collections.abc import Iterator
 
 import numpy as np
@@ -10,8 +9,11 @@ from hpc_dl.comm import Communicator, PointToPoint, make
 from hpc_dl.errors import MismatchError
 from hpc_dl.testing.conformance import CommunicatorConformance
 
-if os.environ.get("HPC_DL_COMM") != "horovod":
-    pytest.skip("HPC_DL_COMM asks for another communicator", allow_module_level=True)
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.ranks(2, comm="horovod"),
+    pytest.mark.ranks(1, 3, comm="horovod", suite="slow"),
+]
 
 
 class TestHorovod(CommunicatorConformance):

@@ -8,6 +8,13 @@ from features import TorchTrainer, cells, outcome, train
 import hpc_dl.torch as hvd
 from hpc_dl.world import current
 
+pytestmark = [
+    pytest.mark.ranks(2),
+    pytest.mark.ranks(3, suite="system"),
+    pytest.mark.ranks(1, suite="slow"),
+    pytest.mark.ranks(1, 2, 3, comm="horovod", suite="slow"),
+]
+
 
 @pytest.mark.slow
 def test_the_column_of_this_communicator(caplog: pytest.LogCaptureFixture) -> None:

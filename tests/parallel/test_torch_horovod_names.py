@@ -10,6 +10,13 @@ import torch
 import hpc_dl.torch as hvd
 from hpc_dl.world import current
 
+pytestmark = [
+    pytest.mark.ranks(2),
+    pytest.mark.ranks(3, suite="system"),
+    pytest.mark.ranks(1, suite="slow"),
+    pytest.mark.ranks(1, 2, 3, comm="horovod", suite="slow"),
+]
+
 
 @pytest.fixture(autouse=True)
 def _world():

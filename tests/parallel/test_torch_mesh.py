@@ -10,7 +10,13 @@ from hpc_dl.checkpoint import Checkpointer
 from hpc_dl.compress import only
 from hpc_dl.errors import HpcDlError, MismatchError, OptionError
 
-pytestmark = pytest.mark.system
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.ranks(2),
+    pytest.mark.ranks(1, 3, suite="slow"),
+    pytest.mark.ranks(1, 2, 3, comm="horovod", suite="slow"),
+    pytest.mark.ranks(2, device=("sim", "mock", "gpu"), suite="slow"),
+]
 
 PLAN = {"blocks.*.0": "colwise", "blocks.*.2": "rowwise"}
 

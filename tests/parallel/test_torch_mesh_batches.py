@@ -13,7 +13,14 @@ import hpc_dl.torch as hvd
 from hpc_dl.errors import MismatchError, OptionError
 from hpc_dl.torch.parallel import chunked_loss
 
-pytestmark = [pytest.mark.system, pytest.mark.filterwarnings("ignore:FSDP2-wrapped module")]
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.ranks(2),
+    pytest.mark.ranks(1, 3, suite="slow"),
+    pytest.mark.ranks(1, 2, 3, comm="horovod", suite="slow"),
+    pytest.mark.ranks(2, device=("sim", "mock", "gpu"), suite="slow"),
+    pytest.mark.filterwarnings("ignore:FSDP2-wrapped module"),
+]
 
 PLAN = {"blocks.*.0": "colwise", "blocks.*.2": "rowwise"}
 #: The samples of each data-parallel rank, for three micro-batches.
@@ -186,6 +193,7 @@ def test_bad_batches_and_inexact_losses_are_reported(warned):
     assert "the ranks' losses consist of different means" in warned()
 
 
+@pytest.mark.ranks(2, device="sim")
 @pytest.mark.parametrize("kind", ["shard", "tensor"])
 def test_the_chunked_loss_takes_a_quarter_of_the_memory(kind, device, counted, monkeypatch):
     """The sizes are 8,192 tokens, a vocabulary of 128,000 and a width of 2,048, divided by 64."""

@@ -15,7 +15,15 @@ from hpc_dl.checkpoint import Checkpointer
 from hpc_dl.compress import only
 from hpc_dl.errors import OptionError
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.ranks(4),
+    pytest.mark.ranks(2),
+    pytest.mark.ranks(1, 3, suite="slow"),
+    pytest.mark.ranks(1, 2, 3, comm="horovod", suite="slow"),
+    pytest.mark.ranks(2, device=("sim", "mock", "gpu"), suite="slow"),
+    pytest.mark.timeout(900),
+]
 
 #: Pipeline, tensor and shard, by world size. Each resumes the checkpoint of the one before it.
 LAYOUTS = {

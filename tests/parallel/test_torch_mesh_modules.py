@@ -14,7 +14,13 @@ from hpc_dl.torch.parallel import blocks
 from hpc_dl.torch.pipelining import microbatches
 from hpc_dl.world import current
 
-pytestmark = pytest.mark.system
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.ranks(2),
+    pytest.mark.ranks(1, 3, suite="slow"),
+    pytest.mark.ranks(1, 2, 3, comm="horovod", suite="slow"),
+    pytest.mark.ranks(2, device=("sim", "mock", "gpu"), suite="slow"),
+]
 
 needs_unused_parameters = pytest.mark.skipif(torch.__version__ < "2.13", reason="needs torch 2.13")
 needs_muon = pytest.mark.skipif(not hasattr(torch.optim, "Muon"), reason="needs torch 2.9")

@@ -17,6 +17,10 @@ from hpc_dl.errors import OptionError, UnsupportedError
 # imports Transformers
 pytestmark = [
     pytest.mark.slow,
+    pytest.mark.ranks(2),
+    pytest.mark.ranks(1, 3, suite="slow"),
+    pytest.mark.ranks(1, 2, 3, comm="horovod", suite="slow"),
+    pytest.mark.ranks(2, device=("sim", "mock", "gpu"), suite="slow"),
     pytest.mark.timeout(900),
     pytest.mark.filterwarnings("ignore::UserWarning:peft"),
 ]

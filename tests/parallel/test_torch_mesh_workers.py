@@ -22,7 +22,13 @@ from hpc_dl.errors import HpcDlError, OptionError
 from hpc_dl.world import current
 from hpc_dl.world.process_sets import add_partition
 
-pytestmark = pytest.mark.slow
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.ranks(4),
+    pytest.mark.ranks(2),
+    pytest.mark.ranks(1, 3, suite="slow"),
+    pytest.mark.ranks(1, 2, 3, comm="horovod", suite="slow"),
+]
 
 DILOCO = "diloco:every=3,lr=0.7,momentum=0.5"
 SPARSE = "sparseloco:every=4,fragments=2,delay=1,density=0.25"

@@ -26,6 +26,16 @@ from hpc_dl.errors import (
     UnsupportedError,
 )
 
+pytestmark = [
+    pytest.mark.ranks(4, suite="slow"),
+    pytest.mark.ranks(2),
+    pytest.mark.ranks(3, suite="system"),
+    pytest.mark.ranks(1, suite="slow"),
+    pytest.mark.ranks(1, 2, 3, comm="horovod", suite="slow"),
+    pytest.mark.ranks(2, device="sim", suite="system"),
+    pytest.mark.ranks(2, device=("mock", "gpu"), suite="slow"),
+]
+
 TOLERANCE = {torch.float64: 1e-10, torch.float32: 2e-4}
 
 

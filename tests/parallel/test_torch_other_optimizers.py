@@ -20,6 +20,15 @@ from hpc_dl.comm.base import warn_once
 from hpc_dl.errors import HpcDlError, MismatchError, OptionError, UnsupportedError
 from hpc_dl.world import current
 
+pytestmark = [
+    pytest.mark.ranks(2),
+    pytest.mark.ranks(3, suite="system"),
+    pytest.mark.ranks(1, suite="slow"),
+    pytest.mark.ranks(1, 2, 3, comm="horovod", suite="slow"),
+    pytest.mark.ranks(2, device="sim", suite="system"),
+    pytest.mark.ranks(2, device=("mock", "gpu"), suite="slow"),
+]
+
 several_ranks = pytest.mark.skipif("hvd.init() or hvd.size() == 1", reason="nothing is reduced")
 SHARDED = {"shard": "optimizer"}
 DILOCO = {"strategy": "diloco:every=2"}

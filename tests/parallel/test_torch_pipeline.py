@@ -14,7 +14,13 @@ import hpc_dl.torch as hvd
 from hpc_dl.errors import HpcDlError, OptionError, UnsupportedError
 from hpc_dl.torch.pipelining.partition import Cost, balance
 
-pytestmark = pytest.mark.system
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.ranks(2),
+    pytest.mark.ranks(1, 3, suite="slow"),
+    pytest.mark.ranks(1, 2, 3, comm="horovod", suite="slow"),
+    pytest.mark.ranks(2, device=("sim", "mock", "gpu"), suite="slow"),
+]
 
 WIDTH = 6
 

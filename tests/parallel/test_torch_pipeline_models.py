@@ -25,6 +25,10 @@ WIDTH, LENGTH = 6, 3
 # Torch causes this warning when it mixes real and fake tensors, and hides it unless it is an error.
 pytestmark = [
     pytest.mark.system,
+    pytest.mark.ranks(2),
+    pytest.mark.ranks(1, 3, suite="slow"),
+    pytest.mark.ranks(1, 2, 3, comm="horovod", suite="slow"),
+    pytest.mark.ranks(2, device=("sim", "mock", "gpu"), suite="slow"),
     pytest.mark.filterwarnings("ignore:The .grad attribute of a Tensor that is not a leaf"),
 ]
 

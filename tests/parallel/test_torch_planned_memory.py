@@ -12,7 +12,12 @@ from hpc_dl.cli.planning.scenario import OPTIMIZERS, PRECISIONS, Cluster, ModelS
 from hpc_dl.torch.zero import reduce_scatter, reduction
 from hpc_dl.world import current
 
-pytestmark = pytest.mark.system
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.ranks(2),
+    pytest.mark.ranks(1, 3, suite="slow"),
+    pytest.mark.ranks(1, 2, 3, comm="horovod", suite="slow"),
+]
 
 WIDTH, LAYERS = 256, 12
 MAKE = {

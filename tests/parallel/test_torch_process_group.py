@@ -1,6 +1,5 @@
 """The backend ``hpc_dl`` of torch.distributed gives what gloo gives, and DDP trains on it."""
 
-import os
 import tempfile
 from datetime import timedelta
 
@@ -12,11 +11,13 @@ from torch.nn.parallel import DistributedDataParallel
 
 import hpc_dl.torch as hvd
 
-if os.environ.get("HPC_DL_COMM", "mpi").partition(":")[0] != "mpi":
-    pytest.skip("this backend does not depend on HPC_DL_COMM", allow_module_level=True)
-
 # The names before torch 2.13, which scripts have.
-pytestmark = pytest.mark.filterwarnings("ignore:.*is deprecated:FutureWarning")
+pytestmark = [
+    pytest.mark.ranks(2),
+    pytest.mark.ranks(3, suite="system"),
+    pytest.mark.ranks(1, suite="slow"),
+    pytest.mark.filterwarnings("ignore:.*is deprecated:FutureWarning"),
+]
 
 #: One machine counts as several nodes: with a rank on each, or two.
 WAYS = {

@@ -11,6 +11,15 @@ from torch.nn.utils import clip_grad_norm_, clip_grad_value_
 import hpc_dl.torch as hvd
 from hpc_dl.errors import UnsupportedError
 
+pytestmark = [
+    pytest.mark.ranks(2),
+    pytest.mark.ranks(3, suite="system"),
+    pytest.mark.ranks(1, suite="slow"),
+    pytest.mark.ranks(1, 2, 3, comm="horovod", suite="slow"),
+    pytest.mark.ranks(2, device="sim", suite="system"),
+    pytest.mark.ranks(2, device=("mock", "gpu"), suite="slow"),
+]
+
 LIMIT = 0.01
 several = pytest.mark.skipif(
     "hvd.init() or hvd.size() == 1", reason="one rank has the whole optimizer"

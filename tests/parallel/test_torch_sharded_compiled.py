@@ -9,6 +9,10 @@ import hpc_dl.torch as hvd
 
 pytestmark = [
     pytest.mark.system,
+    pytest.mark.ranks(2),
+    pytest.mark.ranks(1, 3, suite="slow"),
+    pytest.mark.ranks(1, 2, 3, comm="horovod", suite="slow"),
+    pytest.mark.ranks(2, device=("sim", "mock", "gpu"), suite="slow"),
     pytest.mark.skipif("hvd.init() or hvd.size() == 1", reason="one rank shards nothing"),
     pytest.mark.filterwarnings(*TORCH_WARNINGS),
 ]

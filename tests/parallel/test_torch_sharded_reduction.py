@@ -26,6 +26,15 @@ from hpc_dl.errors import HpcDlError, OptionError, UnsupportedError
 from hpc_dl.torch.zero import reduce_scatter, reduction
 from hpc_dl.tracing import clock
 
+pytestmark = [
+    pytest.mark.ranks(2),
+    pytest.mark.ranks(3, suite="system"),
+    pytest.mark.ranks(1, suite="slow"),
+    pytest.mark.ranks(1, 2, 3, comm="horovod", suite="slow"),
+    pytest.mark.ranks(2, device="sim", suite="system"),
+    pytest.mark.ranks(2, device=("mock", "gpu"), suite="slow"),
+]
+
 either_way = pytest.mark.usefixtures("exchange")
 linear = partial(torch.nn.Linear, bias=False)
 

@@ -18,6 +18,15 @@ from hpc_dl.errors import HpcDlError, MismatchError, OptionError, UnsupportedErr
 from hpc_dl.torch.zero import optimizer as chunks
 from hpc_dl.torch.zero import reduce_scatter, reduction, weights
 
+pytestmark = [
+    pytest.mark.ranks(2),
+    pytest.mark.ranks(3, suite="system"),
+    pytest.mark.ranks(1, suite="slow"),
+    pytest.mark.ranks(1, 2, 3, comm="horovod", suite="slow"),
+    pytest.mark.ranks(2, device="sim", suite="system"),
+    pytest.mark.ranks(2, device=("mock", "gpu"), suite="slow"),
+]
+
 MAKERS = {
     "adamw": lambda p: torch.optim.AdamW(p, lr=0.01, weight_decay=0.1),
     "sgd": lambda p: torch.optim.SGD(p, lr=0.01, momentum=0.9),

@@ -9,6 +9,15 @@ from hpc_dl.errors import OptionError, UnsupportedError
 from hpc_dl.strategies import make, names
 from hpc_dl.world import current
 
+pytestmark = [
+    pytest.mark.ranks(2),
+    pytest.mark.ranks(3, suite="system"),
+    pytest.mark.ranks(1, suite="slow"),
+    pytest.mark.ranks(1, 2, 3, comm="horovod", suite="slow"),
+    pytest.mark.ranks(2, device="sim", suite="system"),
+    pytest.mark.ranks(2, device=("mock", "gpu"), suite="slow"),
+]
+
 ROWS, STEPS = 24, 6
 
 
@@ -97,6 +106,7 @@ def test_gossip_between_nodes_sends_in_pieces():
         assert equal_on_all_ranks(train(f"gossip:kind={kind}", steps=3 + 2 * hvd.rank()))
 
 
+@pytest.mark.ranks(2, comm="horovod", suite="system")
 def test_a_strategy_with_messages_names_the_remedy():
     if served("gossip"):
         pytest.skip("this communicator has messages, or one rank needs none")

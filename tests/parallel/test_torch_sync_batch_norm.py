@@ -5,6 +5,15 @@ import torch
 
 import hpc_dl.torch as hvd
 
+pytestmark = [
+    pytest.mark.ranks(2),
+    pytest.mark.ranks(3, suite="system"),
+    pytest.mark.ranks(1, suite="slow"),
+    pytest.mark.ranks(1, 2, 3, comm="horovod", suite="slow"),
+    pytest.mark.ranks(2, device="sim", suite="system"),
+    pytest.mark.ranks(2, device=("mock", "gpu"), suite="slow"),
+]
+
 
 @pytest.fixture(autouse=True)
 def _world():

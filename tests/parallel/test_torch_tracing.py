@@ -14,6 +14,13 @@ from hpc_dl.sync.step_monitor import FIRST_STEPS, SECONDS, StepMonitor
 from hpc_dl.tracing import clock
 from hpc_dl.world import current
 
+pytestmark = [
+    pytest.mark.ranks(2),
+    pytest.mark.ranks(3, suite="system"),
+    pytest.mark.ranks(1, suite="slow"),
+    pytest.mark.ranks(1, 2, 3, comm="horovod", suite="slow"),
+]
+
 TICK = 0.01
 
 

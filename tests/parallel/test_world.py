@@ -25,6 +25,14 @@ from hpc_dl.world.collectives import (
     reducescatter_start,
 )
 
+pytestmark = [
+    pytest.mark.ranks(4, suite="slow"),
+    pytest.mark.ranks(2),
+    pytest.mark.ranks(3, suite="system"),
+    pytest.mark.ranks(1, suite="slow"),
+    pytest.mark.ranks(1, 2, 3, comm="horovod", suite="slow"),
+]
+
 
 @pytest.fixture(scope="module", autouse=True)
 def _world() -> Iterator[None]:

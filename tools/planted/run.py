@@ -1,9 +1,9 @@
-"""Put faults into the code, one at a time, and see whether the short suite finds each.
+"""Put faults into the code, one at a time, and report the first suite that finds each.
 
     python tools/planted/run.py [--stateful] [NAME ...]
 
-For each fault the tests run that reach the changed file, the nearest first, up to the first that
-fails. A file that has changes of yours is left alone; each is put back as it was.
+Only the test files that a fault names are run, so an earlier suite may find it too. A file that has
+changes of yours is left alone; each is put back as it was.
 
 With ``--stateful``, only the state machines of tests/stateful search for the faults, by default for
 those in training and in the life of a run.
@@ -11,6 +11,7 @@ those in training and in the life of a run.
 
 import argparse
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -19,14 +20,12 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
+import pytest
 from faults import FAULTS, RUN_LIFE_FAULTS, TRAINING_FAULTS, Fault
 
-sys.path.insert(0, str(Path(__file__).parents[1]))
-from nearest import ROOT, nearest_first
-
+ROOT = Path(__file__).resolve().parents[2]
 #: Seconds for the tests of one fault; what takes longer counts as found: it would not pass.
 LIMIT = 900.0
-ONLY_SHORT = ("-m", "not slow")
 PYTEST = (sys.executable, "-m", "pytest", "-x", "-q", "--no-header")
 #: The state machines, and the faults in their subjects.
 MACHINES = {
@@ -53,21 +52,11 @@ def planted(fault: Fault) -> Iterator[None]:
         path.write_text(before)
 
 
-def command(fault: Fault) -> list[str]:
-    """Return what runs the tests of a fault."""
-    files = sorted((ROOT / "tests").glob(fault.tests))
-    tests = [str(path) for path in nearest_first([ROOT / fault.file], files) or files]
-    if "parallel" in fault.tests:
-        comm = "horovod" if Path(fault.file).name.startswith("horovod") else "mpi"
-        runner = [sys.executable, str(ROOT / "tools" / "run_parallel.py"), "--comm", comm]
-        return [*runner, "--sizes", "3" if comm == "horovod" else "1,2,3", *tests]
-    return [*PYTEST, *ONLY_SHORT, *tests]
-
-
-def stateful_command(fault: Fault) -> list[str]:
-    """Return what runs the state machine of a fault's subject, or else all of them."""
-    own = [file for file, faults in MACHINES.items() if fault in faults]
-    return [*PYTEST, *(own or MACHINES)]
+def files_of(fault: Fault, stateful: bool) -> list[str]:
+    """Return the test files of a fault, or the state machines for its subject."""
+    if stateful:
+        return [file for file, faults in MACHINES.items() if fault in faults] or list(MACHINES)
+    return [f"tests/{name}" for name in fault.tests.split()]
 
 
 def find(fault: Fault, tests: list[str]) -> tuple[str, float]:
@@ -91,10 +80,12 @@ def find(fault: Fault, tests: list[str]) -> tuple[str, float]:
             run.send_signal(signal.SIGTERM)
             return f"no end within {LIMIT:.0f} s", LIMIT
     seconds = time.monotonic() - begin
-    failed = [line for line in output.splitlines() if "FAILED " in line or " on rank " in line]
-    if run.returncode == 0:
+    if run.returncode in (pytest.ExitCode.OK, pytest.ExitCode.NO_TESTS_COLLECTED):
         return "", seconds
-    return (failed[-1].split("FAILED ")[-1] if failed else output[-300:]).strip()[:110], seconds
+    failed = re.search(r"^(?:FAILED|ERROR) tests/(.*)", output, re.MULTILINE)
+    if failed is None:
+        sys.exit(f"{fault.name}: the tests did not run:\n{output}")
+    return failed[1][:110], seconds
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -109,9 +100,14 @@ def main(arguments: Sequence[str]) -> int:
     default = (*TRAINING_FAULTS, *RUN_LIFE_FAULTS) if options.stateful else FAULTS
     missed = []
     for fault in [by_name[name] for name in options.names] or default:
-        tests = stateful_command(fault) if options.stateful else command(fault)
-        test, seconds = find(fault, tests)
-        print(f"{fault.name:<28}{seconds:5.0f} s  {test or 'NOT FOUND'}", flush=True)
+        files = files_of(fault, options.stateful)
+        for suite in ("core", "system"):
+            test, seconds = find(fault, [*PYTEST, f"--suite={suite}", *files])
+            if test:
+                break
+        print(
+            f"{fault.name:<30}{suite if test else 'MISSED':<7}{seconds:4.0f} s {test}", flush=True
+        )
         if not test:
             missed.append(fault.name)
     if missed:
