@@ -4,7 +4,6 @@ import base64
 import fcntl
 import json
 import os
-import shutil
 import signal
 import subprocess
 from collections.abc import Iterator
@@ -12,7 +11,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, BinaryIO
 
-import pytest
+from harness.components import require
 
 _OPTIONS = (
     *("--headless", "--no-sandbox", "--disable-gpu", "--disable-dev-shm-usage"),
@@ -72,16 +71,14 @@ class Page:
 
 @contextmanager
 def chromium(profile: Path) -> Iterator[Page]:
-    """Start it with a new profile in this folder; skip the test if it is not installed."""
-    program = shutil.which("chromium") or shutil.which("chromium-browser")
-    if program is None:
-        pytest.skip("no Chromium here; on Debian: apt-get install chromium")
+    """Start it with a new profile in this folder."""
+    require("chromium")
     (theirs_in, commands), (answers, theirs_out) = os.pipe(), os.pipe()
     # It reads file 3 and writes file 4, so these must not be among the pipes.
     theirs = [fcntl.fcntl(end, fcntl.F_DUPFD, 10) for end in (theirs_in, theirs_out)]
     start = 'exec "$@" 3<&{} 4>&{}'.format(*theirs)
     browser = subprocess.Popen(
-        ["bash", "-c", start, "bash", program, *_OPTIONS, f"--user-data-dir={profile}"],
+        ["bash", "-c", start, "bash", "chromium", *_OPTIONS, f"--user-data-dir={profile}"],
         pass_fds=theirs,
         stdin=subprocess.DEVNULL,
         stderr=subprocess.DEVNULL,

@@ -1,4 +1,4 @@
-"""The script of each template for each site profile, as `tests/golden/slurm` keeps them.
+"""Job scripts for the templates and site profiles, and their copies in `tests/golden/slurm`.
 
 python tests/support/slurm_scripts.py    writes them anew; `git diff` shows what has changed
 """
@@ -19,6 +19,15 @@ TASKS = (("--lr=0.01",), ("--lr=0.1", "--compression=topk:ratio=0.01"))
 def names() -> list[tuple[str, str]]:
     """Return each template with each site that the package brings."""
     return [(template, site) for template in templates() for site in sorted(sites())]
+
+
+def golden_names() -> list[tuple[str, str]]:
+    """Return the pairs with a golden file: every site for one template, and the reverse."""
+    return [
+        (template, site)
+        for template, site in names()
+        if template == "train" or site == "generic-gpu"
+    ]
 
 
 def script(template: str, site: str, folder: Path = Path("/home/me/my project")) -> str:
@@ -49,5 +58,5 @@ if __name__ == "__main__":
     GOLDEN.mkdir(exist_ok=True)
     for old in GOLDEN.glob("*.sbatch"):
         old.unlink()
-    for pair in names():
+    for pair in golden_names():
         kept(*pair).write_text(script(*pair))

@@ -11,13 +11,13 @@ from typing import Any
 from unittest import mock
 
 import pytest
+from harness.components import require
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
 from hpc_dl.comm import abort, kernels
 from hpc_dl.core import shutdown
 from hpc_dl.core.import_hooks import when_imported
-from hpc_dl.errors import HpcDlError
 from hpc_dl.launch.mpirun import Mpirun, find_mpirun
 
 # Ranks that are threads wait for each other in graphs, each on a thread of TensorFlow.
@@ -48,11 +48,9 @@ providers.is_local_module_file = lambda path: False
 
 @pytest.fixture
 def mpirun() -> Mpirun:
-    """Find what starts real ranks; skip with a reason where there is none."""
-    try:
-        return find_mpirun()
-    except HpcDlError as error:
-        pytest.skip(str(error))
+    """Return the launcher of real ranks."""
+    require("mpirun")
+    return find_mpirun()
 
 
 @pytest.fixture(autouse=True)

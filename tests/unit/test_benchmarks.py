@@ -8,6 +8,9 @@ from typing import Any
 
 import pytest
 
+pytestmark = pytest.mark.system
+
+
 FOLDER = Path(__file__).parents[2] / "benchmarks"
 
 

@@ -3,6 +3,11 @@
 import re
 from pathlib import Path
 
+import pytest
+
+pytestmark = pytest.mark.system
+
+
 ROOT = Path(__file__).parents[2]
 
 

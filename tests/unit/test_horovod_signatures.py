@@ -8,9 +8,7 @@ os.environ.setdefault("TF_CPP_MIN_LOG_LEVEL", "3")
 
 import pytest
 
-pytestmark = pytest.mark.system
-
-pytest.importorskip("horovod.torch", reason="Horovod is not built; run `hpc-dl horovod build`")
+pytestmark = [pytest.mark.system, pytest.mark.needs("horovod")]
 
 PAIRS = {
     "hpc_dl.torch": "horovod.torch",

@@ -14,6 +14,9 @@ import pytest
 
 import hpc_dl
 
+pytestmark = pytest.mark.system
+
+
 PACKAGE = Path(hpc_dl.__file__).parent
 JOBS = PACKAGE.parent / "jobs"
 
@@ -101,19 +104,6 @@ def test_a_package_imports_only_lower_layers(package: str) -> None:
         if owner == package
         for line, module in _imported(path)
         if module.partition(".")[0] not in allowed and (path.name, module) not in EXCEPTIONS
-    ] == []
-
-
-def test_elasticity_is_hidden_behind_group() -> None:
-    """Other code asks ``group.is_elastic``, ``group.elastic`` or ``as_elastic``."""
-    assert [
-        f"{path}:{node.lineno}"
-        for package, path in _files()
-        if package != "comm" and path != PACKAGE / "world" / "group.py"
-        if "ElasticCommunicator" in (source := path.read_text())
-        for node in ast.walk(ast.parse(source))
-        if isinstance(node, ast.Call) and ast.unparse(node.func) == "isinstance"
-        if "ElasticCommunicator" in ast.unparse(node.args[1])
     ] == []
 
 

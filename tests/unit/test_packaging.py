@@ -11,6 +11,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from harness.components import missing
 from packaging.version import Version
 
 from hpc_dl import __version__
@@ -38,9 +39,9 @@ def source(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def pip(*arguments: str | Path) -> None:
     for needed, least in (("pip", "21"), ("setuptools", "77"), ("wheel", "0.40")):
         if importlib.util.find_spec(needed) is None:
-            pytest.skip(f"{needed} is not installed, so no wheel can be built offline")
+            missing(f"{needed} is not installed; run `make venv`")
         if Version(importlib.metadata.version(needed)) < Version(least):
-            pytest.skip(f"{needed} is older than {least}, which the build needs")
+            missing(f"{needed} is older than {least}; upgrade it with pip")
     options = ("--no-deps", "--no-build-isolation", "--no-index", "--disable-pip-version-check")
     command = [sys.executable, "-m", "pip", *map(str, arguments), *options]
     done = subprocess.run(command, capture_output=True, text=True, timeout=240, check=False)
@@ -126,6 +127,7 @@ def test_the_tests_versions_are_of_packages_that_are_installed() -> None:
     assert missing < {"tensorflow", "tensorflow-cpu"}  # one of them, by the kind of processor
 
 
+@pytest.mark.slow
 def test_jobs_run_from_the_wheel(installed: Path, tmp_path: Path) -> None:
     pytest.importorskip("torch", reason="torch is not installed")
     done = run(installed, tmp_path, "-m", "hpc_dl.jobs.digits", "--epochs", "1", "--comm", "serial")

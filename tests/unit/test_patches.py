@@ -14,9 +14,13 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 
 import pytest
+from harness.components import missing
 
 import hpc_dl
 from hpc_dl.health.instrumentation import _CHECKPOINT_FUNCTIONS
+
+pytestmark = pytest.mark.system
+
 
 ROOT = Path(hpc_dl.__file__).parents[1]
 
@@ -336,7 +340,7 @@ def _definitions(module: str) -> dict[str, Definition]:
     package, *rest = module.split(".")
     spec = importlib.util.find_spec(package)
     if spec is None:
-        pytest.skip(f"{package} is not installed")
+        missing(f"{package} is not installed; run `make venv`")
     path = Path(spec.origin)
     if spec.submodule_search_locations:
         path = path.parent.joinpath(*rest)

@@ -9,6 +9,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from harness.components import require
 
 import hpc_dl
 
@@ -85,13 +86,11 @@ def _missing(built: bool) -> dict[str, tuple[list[str], list[str]]]:
 
 @pytest.mark.parametrize("adapter", sorted(LEFT_OUT))
 def test_names_are_there_and_horovod_has_no_other(adapter: str) -> None:
-    if not _installed(adapter):
-        pytest.skip(f"{adapter} is not installed")
+    require("tensorflow" if adapter == "keras" else adapter)
     built = importlib.util.find_spec("horovod") is not None
     absent, missing = _missing(built)[adapter]
     assert absent == []
-    if not built:
-        pytest.skip("Horovod is not built: its names could not be compared")
+    require("horovod")
     assert set(missing) <= LEFT_OUT[adapter]
 
 

@@ -6,6 +6,9 @@ from pathlib import Path
 import pytest
 import released_api
 
+pytestmark = pytest.mark.system
+
+
 RELEASES = ["92707bf", "91a63e8", "9791634", "0.2.0", "0.3.0"]
 
 

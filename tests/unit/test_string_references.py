@@ -13,6 +13,9 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.system
+
+
 ROOT = Path(__file__).parents[2]
 REFERENCE = re.compile(r"hpc_dl(\.\w+)+(:\w+)?")
 #: Calls whose string arguments only label a logger, a thread or a queue.

@@ -24,6 +24,8 @@ from hpc_dl.checkpoint.store import MANIFEST, Store
 from hpc_dl.cli import main
 from hpc_dl.comm import Communicator, run_threads
 
+pytestmark = pytest.mark.system
+
 
 @pytest.fixture
 def run(tmp_path: Path) -> Path:

@@ -28,6 +28,9 @@ from hpc_dl.comm import Communicator, run_threads
 from hpc_dl.errors import TrainingDivergedError
 from hpc_dl.observe.divergence import Divergence, read_divergence
 
+pytestmark = pytest.mark.system
+
+
 NAN, INF = math.nan, math.inf
 
 

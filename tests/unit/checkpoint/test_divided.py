@@ -28,6 +28,9 @@ from hpc_dl.comm import Communicator, run_threads
 from hpc_dl.errors import UnsupportedError
 from hpc_dl.observe.run import Run
 
+pytestmark = pytest.mark.system
+
+
 SHAPES = {"0.w": (7, 5), "0.b": (5,), "1.w": (5, 3, 2), "1.b": (3,), "2.w": (300, 200)}
 
 

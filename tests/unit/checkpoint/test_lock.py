@@ -61,7 +61,9 @@ def test_an_old_heartbeat_of_another_host_is_not_waited_for(tmp_path: Path) -> N
 
 def test_a_recent_heartbeat_of_another_host_is_waited_for(tmp_path: Path) -> None:
     leave(tmp_path, ELSEWHERE)
-    Lock(tmp_path, lease=0.2).release()
+    start = time.monotonic()
+    with Lock(tmp_path, lease=0.5):
+        assert time.monotonic() - start >= 0.5
 
 
 def test_a_heartbeat_of_another_host_keeps_the_lock(tmp_path: Path) -> None:

@@ -4,6 +4,11 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
+pytestmark = pytest.mark.system
+
+
 SCRIPT = """
 import multiprocessing, pathlib
 from hpc_dl.checkpoint.lock import Lock

@@ -1,6 +1,5 @@
 """Runs of Keras resume exactly on both backends; each backend needs a process of its own."""
 
-import importlib.util
 import os
 import subprocess
 import sys
@@ -8,14 +7,14 @@ from pathlib import Path
 
 import pytest
 
+# tests/parallel/test_checkpoint_keras.py resumes on both backends, too.
+pytestmark = [pytest.mark.slow, pytest.mark.needs("keras", "tensorflow", "torch")]
+
 SCRIPT = Path(__file__).parents[2] / "support" / "keras_resume.py"
 
 
-@pytest.mark.slow  # tests/parallel/test_checkpoint_keras.py resumes on both backends, too.
 @pytest.mark.parametrize("backend", ["tensorflow", "torch"])
 def test_resumed_runs_end_as_undisturbed_ones(backend: str) -> None:
-    if importlib.util.find_spec("keras") is None or importlib.util.find_spec(backend) is None:
-        pytest.skip(f"Keras with {backend} is not installed")
     done = subprocess.run(
         [sys.executable, str(SCRIPT)],
         env={**os.environ, "KERAS_BACKEND": backend, "TF_CPP_MIN_LOG_LEVEL": "3"},

@@ -12,6 +12,8 @@ from torch import nn
 from hpc_dl.cli import main
 from unit.checkpoint.test_state_types import Holder, restore, save
 
+pytestmark = pytest.mark.system
+
 
 def export(folder: Path, *options: str) -> Result:
     target = str(folder / "x.safetensors")

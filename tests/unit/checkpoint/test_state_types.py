@@ -19,7 +19,10 @@ from hpc_dl.checkpoint.snapshot import host_array
 from hpc_dl.core.arrays import TensorShard
 from hpc_dl.errors import CheckpointError
 
-pytestmark = pytest.mark.filterwarnings("ignore:.*(beta state|experimental|prototype|deprecated)")
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.filterwarnings("ignore:.*(beta state|experimental|prototype|deprecated)"),
+]
 INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 

@@ -22,6 +22,9 @@ from hpc_dl.checkpoint.format.files import digest_of
 from hpc_dl.checkpoint.format.tensors import TYPES, is_ml_dtype, read_tensors, write_tensors
 from hpc_dl.errors import CheckpointError
 
+pytestmark = pytest.mark.system
+
+
 NAMED = [type_named(name) for name in TYPES.values()]
 PLAIN = [dtype for dtype in NAMED if not is_ml_dtype(dtype)]
 OTHERS = [np.dtype(name) for name in ("c8", "c16", ">f4", "U3", "S2", "M8[s]")]

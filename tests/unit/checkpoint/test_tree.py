@@ -16,6 +16,9 @@ from hpc_dl.arrays import host_view
 from hpc_dl.checkpoint.format.tree import flatten, unflatten
 from hpc_dl.errors import CheckpointError
 
+pytestmark = pytest.mark.system
+
+
 TORCH_TYPES = [np.dtype(name) for name in ("bool", "u1", "i2", "i8", "f2", "f4", "f8", "c8")]
 TYPES = [*TORCH_TYPES, *(np.dtype(name) for name in (">f4", "U3", "M8[s]"))]
 

@@ -25,6 +25,9 @@ from hpc_dl.checkpoint.stop import Reason
 from hpc_dl.errors import UnsupportedError
 from unit.checkpoint.test_checkpointer import on_ranks
 
+pytestmark = pytest.mark.system
+
+
 STEP_SECONDS, EVERY = 0.25, 8
 
 

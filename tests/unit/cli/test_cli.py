@@ -23,6 +23,9 @@ from hpc_dl.launch.protocol import ExitReport
 from hpc_dl.launch.slurm.settings import describe_settings
 from hpc_dl.launch.worker import summarize
 
+pytestmark = pytest.mark.system
+
+
 COMMANDS = [["launch"], ["doctor"], ["horovod"], ["horovod", "build"], ["horovod", "status"]]
 
 

@@ -25,6 +25,9 @@ from hpc_dl.sync.auto.cost import ExchangeCost, network_of_link
 from hpc_dl.sync.auto.measure import measure_work
 from hpc_dl.testing import run_threads
 
+pytestmark = pytest.mark.system
+
+
 PREFIXES = {"": 1.0, "k": 1e3, "M": 1e6, "G": 1e9, "T": 1e12}
 #: Work at 1 GB/s of float32, but for casts.
 QUICK = 1e-9
@@ -118,6 +121,7 @@ def _without_columns() -> dict[str, str]:
 # --- plan ---------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_the_best_of_a_slow_link_is_strong_and_of_a_fast_one_none() -> None:
     slow = rows("--optimizer", "momentum", bandwidth="10Mbit")
     assert slow[best(slow)]["sent"] < slow["none"]["sent"] / 20

@@ -1,6 +1,5 @@
 """Built libraries find others relative to where they are installed, not where they were built."""
 
-import shutil
 import struct
 import subprocess
 import zipfile
@@ -50,13 +49,11 @@ def test_a_damaged_library_is_refused(damage: bytes) -> None:
         build.run_paths(damage)
 
 
+@pytest.mark.needs("gcc")
 def test_run_paths_of_a_real_library(tmp_path: Path) -> None:
-    compiler = shutil.which("cc")
-    if compiler is None:
-        pytest.skip("no C compiler to make a library with")
     wanted = ["$ORIGIN/../lib", "/opt/some where/lib"]
     (tmp_path / "a.c").write_text("int f(void) { return 1; }\n")
-    command = [compiler, "-shared", "-fPIC", "-o", "a.so", "a.c"]
+    command = ["gcc", "-shared", "-fPIC", "-o", "a.so", "a.c"]
     command += [f"-Wl,-rpath,{path}" for path in wanted]
     subprocess.run(command, cwd=tmp_path, check=True, timeout=60)
     assert build.run_paths((tmp_path / "a.so").read_bytes()) == wanted

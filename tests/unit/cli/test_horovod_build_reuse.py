@@ -5,6 +5,7 @@ import fcntl
 import json
 import os
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -201,11 +202,12 @@ def test_a_cache_that_cannot_be_read_is_empty(tmp_path: Path) -> None:
     assert wheel_cache.list_wheels(tmp_path / "file") == []
 
 
-@pytest.mark.skipif(os.geteuid() == 0, reason="root may read every folder")
 def test_a_folder_without_permission_is_empty(tmp_path: Path) -> None:
-    closed = tmp_path / "closed"
-    closed.mkdir(mode=0)
-    assert wheel_cache.list_wheels(closed / "wheels") == []
+    """The error is injected, because root may read a folder of any mode."""
+    denied = PermissionError(errno.EACCES, os.strerror(errno.EACCES))
+    with mock.patch.object(Path, "iterdir", side_effect=denied) as iterdir:
+        assert wheel_cache.list_wheels(tmp_path) == []
+    iterdir.assert_called_once()
 
 
 @pytest.fixture

@@ -6,6 +6,7 @@ import tarfile
 from pathlib import Path
 
 import pytest
+from harness.components import missing
 
 from hpc_dl.cli.horovod_build import source as horovod_source
 from hpc_dl.cli.horovod_build import wheel_cache
@@ -29,7 +30,7 @@ def archive(tmp_path_factory: pytest.TempPathFactory) -> Path:
     try:
         return fetch(kept.parent if kept.is_file() else tmp_path_factory.mktemp("source"))
     except BuildError as error:
-        pytest.skip(f"Horovod's source cannot be fetched here: {error}")
+        missing(f"Horovod's source cannot be fetched here: {error}")
 
 
 def test_every_patch_fits_and_has_a_reason(archive: Path, tmp_path: Path) -> None:

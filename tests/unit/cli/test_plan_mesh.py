@@ -7,6 +7,7 @@ import pytest
 import torch
 import transformers
 from click.testing import CliRunner
+from harness.components import missing
 
 from hpc_dl.cli import main
 from hpc_dl.cli.planning import mesh
@@ -49,7 +50,7 @@ def chosen(*options):
     return row
 
 
-@pytest.mark.parametrize("bandwidth", ["100Gbit", "3200Gbit"])
+@pytest.mark.parametrize("bandwidth", ["100Gbit", pytest.param("3200Gbit", marks=pytest.mark.slow)])
 def test_the_job_accepts_the_printed_command_which_keeps_the_global_batch(config, bandwidth):
     said = plan("--model", config, *CLUSTER, "--bandwidth", bandwidth, "--batch", "2").stdout
     assert "70.6B parameters in 80 layers" in said
@@ -64,6 +65,7 @@ def test_the_job_accepts_the_printed_command_which_keeps_the_global_batch(config
     assert (layout.pipeline > 1) == (bandwidth == "100Gbit")
 
 
+@pytest.mark.slow
 def test_lora_needs_the_frozen_weights_in_16_bits_and_state_only_for_its_adapters(config):
     pytest.importorskip("peft")
     row = chosen("--model", config, "--memory", "80GB", "--ranks-per-node", "4", "--lora", "16")
@@ -109,7 +111,7 @@ def test_a_model_without_a_tp_plan_gets_no_tensor_parallelism(tmp_path):
 
 def described(kind, **entries):
     if kind not in transformers.CONFIG_MAPPING:
-        pytest.skip("needs a newer Transformers")
+        missing(f"this Transformers has no {kind}; run `make venv`")
     config = transformers.AutoConfig.for_model(kind, num_hidden_layers=2, **entries)
     with torch.device("meta"):
         return describe(transformers.AutoModelForCausalLM.from_config(config))

@@ -21,6 +21,9 @@ from hpc_dl.cli.planning.layout import (
 from hpc_dl.cli.planning.scenario import PRECISIONS, VOCABULARY, Cluster, ModelSize
 from hpc_dl.sync.auto.cost import Network, Prediction, StepLoad, network_of_link
 
+pytestmark = pytest.mark.system
+
+
 #: 1 GB of weights in 10 layers, with Adam, and 1 GB of activations.
 MODEL = ModelSize(250e6, 10, PRECISIONS["float32"], 2, 1e9)
 CLUSTER = Cluster(16, 4, 1e9, 0.0, 1e10)

@@ -13,6 +13,9 @@ from hpc_dl.cli import main
 from hpc_dl.sync.auto.links import Links
 from hpc_dl.sync.auto.step_recorder import MeasuredStep
 
+pytestmark = pytest.mark.system
+
+
 #: 64 MB of gradients in buckets of 8 MB, and a link that carries them in 0.64 s.
 PARAMETERS = tuple(Parameter(f"p{i}", (1024, 1000), np.dtype("float32")) for i in range(16))
 LINKS = Links(1e8, 1e-3, 0.0)

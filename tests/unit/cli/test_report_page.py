@@ -16,6 +16,9 @@ from hpc_dl.cli.report import redact_command
 from hpc_dl.observe.reporter import Reporter
 from hpc_dl.observe.svg_charts import ChartSeries, draw_charts, line_chart
 
+pytestmark = pytest.mark.system
+
+
 ODD = "<script>alert(1)</script> & \"' \ud800"
 
 

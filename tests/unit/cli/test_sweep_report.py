@@ -14,6 +14,9 @@ from hpc_dl.errors import OptionError
 from hpc_dl.launch.slurm.record import Record
 from hpc_dl.observe.reporter import Reporter
 
+pytestmark = pytest.mark.system
+
+
 NAN = float("nan")
 
 

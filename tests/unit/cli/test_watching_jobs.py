@@ -21,7 +21,7 @@ from hpc_dl.observe.heartbeat import POSITION, HeartbeatWriter, RunPosition, rea
 from hpc_dl.observe.step_times import Line
 from unit.launch.test_slurm_submission import here, hpc_dl, write_history  # noqa: F401
 
-pytestmark = pytest.mark.usefixtures("here")
+pytestmark = [pytest.mark.system, pytest.mark.usefixtures("here")]
 
 
 def test_the_help_of_submit_has_sections() -> None:

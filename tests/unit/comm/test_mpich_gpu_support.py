@@ -7,6 +7,8 @@ import pytest
 
 from hpc_dl.comm.mpi import cuda
 
+pytestmark = pytest.mark.system
+
 
 @pytest.mark.parametrize("supported", [0, 1])
 @pytest.mark.parametrize("version", ["MPICH Version: 3.4.3", "MPI VERSION : CRAY MPICH version 8"])

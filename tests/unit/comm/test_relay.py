@@ -24,6 +24,9 @@ from hpc_dl.strategies.server.client import SnapshotSender
 from hpc_dl.strategies.server.placement import ProcessServers
 from hpc_dl.testing.members import MemberOnNode
 
+pytestmark = pytest.mark.system
+
+
 SIZE, PER_NODE, TIMEOUT = 6, 3, 30
 
 

@@ -11,7 +11,6 @@ from typing import NamedTuple
 
 import pytest
 
-from hpc_dl.comm.choice import installed_horovod
 from hpc_dl.launch.mpirun import Mpirun, start_environment, start_options
 
 pytestmark = pytest.mark.system
@@ -150,15 +149,15 @@ def test_a_caught_or_successful_exit_does_not_end_the_job(run: Run) -> None:
     assert "ending the job" not in outcome.text
 
 
+@pytest.mark.needs("horovod")
 def test_error_over_horovod_ends_the_job(run: Run) -> None:
-    if not (found := installed_horovod()) or "torch" not in found.frameworks:
-        pytest.skip("Horovod is not built for torch")
     outcome = run("raise ZeroDivisionError('on purpose')", "comm.barrier()", comm="horovod")
     assert outcome.code != 0
     assert "hpc_dl: rank 1 failed" in outcome.text
     assert "ZeroDivisionError: on purpose" in outcome.text
 
 
+@pytest.mark.promise("a stall in one of hpc_dl's collectives is reported")
 @pytest.mark.parametrize("waits", ["small all-reduce", "staged all-reduce"])
 def test_stalled_rank_is_named_and_the_job_goes_on(run: Run, waits: str) -> None:
     # Not the report of the barrier before, to which that rank may have come late, too.

@@ -26,7 +26,9 @@ class TestTcp(CommunicatorConformance, PointToPointConformance):
     thresholds = (16 << 10, 64 << 10, 1 << 20)
     half_roundings = 2  # in a node, and between nodes
 
-    @pytest.fixture(params=[(1, 0), (3, 0), (3, 2)], ids=["1", "3", "2+1"])
+    @pytest.fixture(
+        params=[(1, 0), pytest.param((3, 0), marks=pytest.mark.slow), (3, 2)], ids=["1", "3", "2+1"]
+    )
     def on_ranks(self, request: pytest.FixtureRequest):
         size, on_each = request.param
         return lambda check: run_members(size, lambda comm, _: check(comm), ranks_per_node=on_each)

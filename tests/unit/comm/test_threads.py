@@ -16,7 +16,14 @@ from hpc_dl.testing.conformance.suite import OnRanks
 class TestThreads(CommunicatorConformance, PointToPointConformance):
     thresholds = (1 << 16, 1 << 18)
 
-    @pytest.fixture(params=[1, 2, 3, 8])
+    @pytest.fixture(
+        params=[
+            pytest.param(1, marks=pytest.mark.slow),
+            2,
+            pytest.param(3, marks=pytest.mark.system),
+            pytest.param(8, marks=pytest.mark.slow),
+        ]
+    )
     def on_ranks(self, request: pytest.FixtureRequest) -> OnRanks:
         return lambda check: run_threads(request.param, check)
 

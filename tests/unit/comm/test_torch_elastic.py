@@ -10,6 +10,8 @@ from hpc_dl.comm.torch import fault_tolerant as recoverable_collectives
 from hpc_dl.comm.torch.fault_tolerant import RecoverableCollectives
 from hpc_dl.errors import HpcDlError
 
+pytestmark = pytest.mark.system
+
 
 def test_a_call_that_blocks_the_host_is_left_behind() -> None:
     """NCCL blocks while it connects, and waits there for a rank that is stopped or cut off."""

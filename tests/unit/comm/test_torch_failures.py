@@ -17,6 +17,9 @@ from hpc_dl.comm.torch.communicator import FailureListener
 from hpc_dl.comm.torch.failures import FailureNotices
 from hpc_dl.comm.torch.store import JobIdentity, dist
 
+pytestmark = pytest.mark.system
+
+
 NODES = [str(rank // 3) for rank in range(21)]
 
 

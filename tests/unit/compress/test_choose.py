@@ -23,6 +23,9 @@ from hpc_dl.sync.auto.measure import measure_work
 from hpc_dl.sync.reducer import check_op, make_reducer
 from hpc_dl.testing import run_threads
 
+pytestmark = pytest.mark.system
+
+
 F32 = np.dtype(np.float32)
 PARAMETERS = (
     Parameter("a", (512, 512), F32),

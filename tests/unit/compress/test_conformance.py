@@ -57,7 +57,7 @@ VARIANTS: dict[str, tuple[str, ...]] = {
     "sketch": ("kind=projection,ratio=0.2", "ratio=0.2,keep=0.05,error_feedback=bf16"),
     "demo": ("decay=1", "k=8,decay=1,error_feedback=bf16", "error_feedback=off"),
 }
-#: All of them; `make test` runs each compressor's defaults, and `make test-all` the rest.
+#: All of them; CI runs each compressor's defaults, and `make test-all` the rest.
 SPECS = [
     pytest.param(f"{name}:{options}" if options else name, marks=[pytest.mark.slow] * (number > 0))
     for name in names()

@@ -64,10 +64,9 @@ LOW_RANK = ["powersgd:rank=2", "powersgd:rank=3,iterations=2,warm_start=false"]
 #: Compressors without kernels for tensors work on the host.
 OTHERS = ["sketch", "demo", "randomk", "terngrad", "dgc:clip=1.0"]
 
-needs_gpu = pytest.mark.skipif(not torch.cuda.is_available(), reason="there is no GPU")
 DEVICES = [
     "cpu",
-    pytest.param("cuda", marks=needs_gpu),
+    pytest.param("cuda", marks=[pytest.mark.slow, pytest.mark.needs("gpu")]),
 ]
 LENGTHS = st.one_of(st.integers(1, 40), st.integers(1000, 1050), st.integers(2000, 3500))
 
@@ -547,7 +546,8 @@ def test_the_default_dtype_changes_no_result(spec: str, device: torch.device) ->
     assert [outs for outs, _ in found] == [outs for outs, _ in expected]
 
 
-@needs_gpu
+@pytest.mark.slow
+@pytest.mark.needs("gpu")
 @pytest.mark.parametrize("spec", ["onebit", "topk:ratio=0.1", "fp16:error_feedback=fp32", "sketch"])
 def test_optimizers_equal_those_on_the_host(spec: str) -> None:
     """Compressors without kernels for tensors work on the host."""

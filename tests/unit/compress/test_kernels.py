@@ -25,6 +25,9 @@ from hpc_dl.sync.exchange import make_exchange
 from hpc_dl.testing import run_threads
 from hpc_dl.testing.same import assert_same_bytes
 
+pytestmark = pytest.mark.system
+
+
 LENGTHS = st.sampled_from([1, 7, 8, 31, 32, 33, 1000, 1024, 1025, 3000])
 KERNELS = {
     "to_bfloat16": casts.to_bfloat16,
@@ -90,7 +93,7 @@ def check_equal(kernel: Kernel, *args: Any) -> list[Any]:
     return one
 
 
-@pytest.mark.skipif(not compiled.available(), reason="numba is not installed")
+@pytest.mark.needs("numba")
 @pytest.mark.parametrize("name", KERNELS)
 def test_loop_and_reference_both_exist(name: str) -> None:
     assert KERNELS[name].fastest is not KERNELS[name].reference

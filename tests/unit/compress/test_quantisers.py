@@ -113,11 +113,12 @@ def _results(codec: Codec, x: Floats, old: Floats, key: int) -> list[bytes]:
     return [array.tobytes() for array in arrays]
 
 
+@pytest.mark.system
+@pytest.mark.needs("numba")
 @pytest.mark.parametrize("spec", SPECS)
 @given(x=VALUES, key=st.integers(0, 2**32 - 1))
 @settings(max_examples=40, deadline=None)
 def test_compiled_code_gives_the_bytes_of_numpy(spec: str, x: Floats, key: int) -> None:
-    pytest.importorskip("numba")
     # Of the other sign: the sum of the largest numbers stays finite.
     codec, old = _codec(spec), np.copysign(np.roll(x, 1) * np.float32(1e-3), -x)
     with np.errstate(over="ignore"):
@@ -126,9 +127,10 @@ def test_compiled_code_gives_the_bytes_of_numpy(spec: str, x: Floats, key: int) 
             assert _results(codec, x, old, key) == compiled
 
 
+@pytest.mark.system
+@pytest.mark.needs("numba")
 @pytest.mark.parametrize("kernel", KERNELS)
 def test_loop_and_reference_both_exist(kernel: Kernel) -> None:
-    pytest.importorskip("numba")
     assert kernel.fastest is not kernel.reference
 
 

@@ -19,6 +19,9 @@ from hpc_dl.sync.sparse import reduce_rows
 from hpc_dl.testing import run_threads
 from hpc_dl.testing.same import assert_same_bytes
 
+pytestmark = pytest.mark.system
+
+
 F32 = np.dtype(np.float32)
 TABLE = (1000, 24)
 SPECS: list[tuple[Any, float]] = [

@@ -100,6 +100,7 @@ def test_the_transform_is_orthogonal_and_of_signs() -> None:
     np.testing.assert_array_equal(matrix, hadamard.parities()[places[:, None] & turned])
 
 
+@pytest.mark.slow
 @settings(max_examples=15, deadline=None)
 @given(size=SIZES, rows=st.integers(16, 200), key=st.integers(0, 2**32 - 1))
 def test_recovery_agrees_with_its_reference(size: int, rows: int, key: int) -> None:
@@ -114,6 +115,7 @@ def test_recovery_agrees_with_its_reference(size: int, rows: int, key: int) -> N
     np.testing.assert_allclose(*sums, rtol=1e-3, atol=1e-3)
 
 
+@pytest.mark.slow
 @settings(max_examples=30, deadline=None)
 @given(kind=st.sampled_from(KINDS), size=SIZES, seed=st.integers(0, 2**32 - 1))
 def test_average_and_residual_add_up_to_the_gradient(kind: str, size: int, seed: int) -> None:

@@ -24,6 +24,8 @@ from hpc_dl.errors import OptionError
 from hpc_dl.sync.exchange import make_exchange
 from hpc_dl.testing import run_threads
 
+pytestmark = pytest.mark.system
+
 
 def _normal(size: int, *seed: int) -> Floats:
     return np.random.default_rng(seed).standard_normal(size, np.float32)

@@ -20,7 +20,7 @@ from hpc_dl.sync.exchange import make_exchange
 from hpc_dl.testing import run_threads
 from hpc_dl.testing.compression import Claims, CompressorConformance
 from hpc_dl.testing.compression.suite import UNIT, noise, run_steps
-from tests.unit.compress.test_resident import CPU, assert_like_the_host
+from unit.compress.test_resident import CPU, assert_like_the_host
 
 pytestmark = pytest.mark.system
 
@@ -63,10 +63,6 @@ class TestConformance(CompressorConformance):
     @pytest.fixture
     def claims(self, compression: TensorCodec) -> Claims:  # type: ignore[override]
         return Claims(telescopes=compression.error_decay == 1)
-
-    @pytest.mark.skip(reason="TensorFlow takes long to import, and test_conformance.py covers it")
-    def test_same_bytes_from(self) -> None:  # type: ignore[override]
-        pass
 
 
 def test_the_exchange_follows_the_recurrence_of_sparseloco() -> None:

@@ -158,6 +158,7 @@ def test_lanes_are_the_smallest_that_hold_the_sum() -> None:
         _terngrad().payload_bytes(UNIT, 32768)
 
 
+@pytest.mark.slow
 def test_unbiased_without_clipping() -> None:
     size, count = 3, 1500
     xs = _gradients(size, UNIT, 1)

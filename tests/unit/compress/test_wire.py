@@ -10,6 +10,9 @@ from hpc_dl.compress import Sparsifier, Unit, make, names
 from hpc_dl.sync.exchange import make_exchange
 from hpc_dl.testing import run_threads
 
+pytestmark = pytest.mark.system
+
+
 UNIT = Unit.single("x", (256, 256))
 RANKS = (2, 3, 4)
 #: Bytes that ranks agree with, such as a number of entries; they do not grow with the gradient.

@@ -1,10 +1,13 @@
 """The text for language models, and the windows that ranks train on."""
 
 import numpy as np
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from hpc_dl.data.characters import python_help, windows
+
+pytestmark = pytest.mark.system
 
 
 def test_the_text_is_pythons_help() -> None:

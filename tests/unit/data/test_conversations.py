@@ -24,6 +24,9 @@ from hpc_dl.data.text.token_shards import packed_context, packed_corpus
 from hpc_dl.errors import DataError, HpcDlError, OptionError
 from unit.data.packing_sources import json_lines, packed, write
 
+pytestmark = pytest.mark.system
+
+
 pytest.importorskip("transformers")
 
 Rows = list[dict[str, Any]]

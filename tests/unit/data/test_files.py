@@ -11,6 +11,9 @@ import pytest
 from hpc_dl.data import mnist, read_idx
 from hpc_dl.errors import DataError
 
+pytestmark = pytest.mark.system
+
+
 CODES = {
     "uint8": 0x08,
     "int8": 0x09,

@@ -14,6 +14,8 @@ from hpc_dl.data import image_folder, list_images
 from hpc_dl.data.listing import find_splits
 from hpc_dl.errors import DataError, OptionError
 
+pytestmark = pytest.mark.system
+
 
 @pytest.fixture
 def folder(tmp_path: Path) -> Path:

@@ -10,6 +10,9 @@ from PIL import Image
 from hpc_dl.data.image_decoding import decode_image
 from hpc_dl.errors import DataError
 
+pytestmark = pytest.mark.system
+
+
 #: A picture that is dark at its top left, and its 8-bit values.
 RAMP = np.array([[0, 51, 102], [153, 204, 255]], np.uint8)
 

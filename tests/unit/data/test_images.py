@@ -11,6 +11,8 @@ from hypothesis import strategies as st
 from hpc_dl.data import ArrayImages, Batch, batches, digits, synthetic_images
 from hpc_dl.errors import DataError, OptionError
 
+pytestmark = pytest.mark.system
+
 
 def test_the_split_of_the_digits_is_always_the_same() -> None:
     train, test = digits()

@@ -19,6 +19,7 @@ from unit.data.test_packed_reader import numbered, pixels, sampler_of
 from unit.data.test_sampler_keras import Counter
 
 pytestmark = [
+    pytest.mark.system,
     pytest.mark.filterwarnings("ignore:__array__ implementation:DeprecationWarning"),
     pytest.mark.filterwarnings("ignore:This DataLoader will create"),
 ]

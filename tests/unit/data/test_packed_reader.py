@@ -28,6 +28,9 @@ from hpc_dl.data.packed.writing import write_packed
 from hpc_dl.data.sampling.blocks import CHUNK
 from hpc_dl.errors import DataError, OptionError
 
+pytestmark = pytest.mark.system
+
+
 LABEL = Column("label", "class", ("cls",), label=True, classes=("cat", "dog"))
 IMAGE = Column("image", "image", ("png", "jpg"))
 

@@ -17,6 +17,9 @@ from PIL import Image
 from hpc_dl.data.packing.destination import LEFT_OUT
 from unit.data.packing_sources import packed, picture, samples, tar, write
 
+pytestmark = pytest.mark.system
+
+
 Tree = dict[str, bytes]
 SPELLINGS = {"train": ["train", "Training"], "val": ["val", "validation"], "test": ["test"]}
 CLASSES = ("bird", "café", "dog")

@@ -22,6 +22,9 @@ from hpc_dl.data.packing.workers import Workers
 from hpc_dl.errors import DataError, MissingComponentError
 from unit.data.packing_sources import files, packed, write
 
+pytestmark = pytest.mark.system
+
+
 with warnings.catch_warnings(action="ignore", category=RuntimeWarning):  # Cython's size check
     import netCDF4
 

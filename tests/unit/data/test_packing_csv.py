@@ -17,6 +17,8 @@ from hpc_dl.data.packing.source import Skipped
 from hpc_dl.errors import DataError, OptionError
 from unit.data.packing_sources import json_lines, packed, write
 
+pytestmark = pytest.mark.system
+
 
 def rows_of(path: Path, **options: Any) -> list[Any]:
     table = read_csv([str(path)], PackOptions(**options))

@@ -26,6 +26,8 @@ from hpc_dl.data.packed.writing import write_packed
 from hpc_dl.errors import DataError
 from unit.data.packing_sources import class_folders, files, json_lines, picture, write
 
+pytestmark = pytest.mark.system
+
 
 def data(*words: object) -> Result:
     return CliRunner().invoke(main, ["data", *map(str, words)], catch_exceptions=False)

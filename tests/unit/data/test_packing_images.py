@@ -23,6 +23,8 @@ from unit.data.packing_sources import (
     write,
 )
 
+pytestmark = pytest.mark.system
+
 
 @pytest.fixture
 def source(tmp_path: Path) -> Path:

@@ -13,6 +13,8 @@ from hpc_dl.data import PackedDataset
 from hpc_dl.errors import DataError
 from unit.data.packing_sources import encoded, json_lines, opened, packed, picture, samples, write
 
+pytestmark = pytest.mark.system
+
 
 def tiff(values: np.ndarray, **options) -> bytes:
     file = io.BytesIO()

@@ -29,6 +29,9 @@ from hpc_dl.data.packing.workers import Workers
 from hpc_dl.errors import DataError, OptionError
 from unit.data.packing_sources import class_folders, files, json_lines, packed, picture, write
 
+pytestmark = pytest.mark.system
+
+
 SIZE = 8000
 
 

@@ -31,6 +31,9 @@ from unit.data.packing_sources import (
     write,
 )
 
+pytestmark = pytest.mark.system
+
+
 ROWS = [{"text": f"t{n}", "label": n % 2} for n in range(4)]
 PNG = picture(0)
 

@@ -14,6 +14,9 @@ from hpc_dl.data.packing.readers.text import TextFragment, find_tokenizer, windo
 from hpc_dl.errors import DataError, MissingComponentError, OptionError
 from unit.data.packing_sources import array, json_lines, packed, picture, samples, write
 
+pytestmark = pytest.mark.system
+
+
 ROWS = [
     {"text": "café\u2028au lait", "label": "yes", "price": 1, "ids": [1, 2], "more": {"a": 1}},
     {"text": "tea", "label": "no", "price": 2.5, "ids": [3], "more": None},

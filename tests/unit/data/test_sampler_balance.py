@@ -22,6 +22,9 @@ from hpc_dl.errors import OptionError
 from hpc_dl.testing.members import run_elastic_members, run_members
 from hpc_dl.world.state import World, _thread_worlds
 
+pytestmark = pytest.mark.system
+
+
 SPEEDS = st.lists(st.floats(0.01, 100), min_size=1, max_size=9)
 
 

@@ -15,6 +15,9 @@ from hpc_dl.data.packed.manifest import home_shards
 from hpc_dl.errors import OptionError
 from unit.data.test_sampler_elastic import EVENT, Job
 
+pytestmark = pytest.mark.system
+
+
 SHARDS = st.lists(st.integers(0, 25), min_size=1, max_size=8).filter(sum)
 NODES = st.lists(st.integers(0, 2), min_size=1, max_size=5)
 

@@ -24,6 +24,9 @@ from unit.data.test_packed_reader import numbered
 from unit.data.test_sampler_balance import begin_world_of_thread
 from unit.data.test_sampler_elastic import EVENT, Job
 
+pytestmark = pytest.mark.system
+
+
 COSTS = st.lists(st.integers(0, 12), min_size=1, max_size=50)
 SIZES = st.integers(1, 5)
 REMAINDERS = st.sampled_from(["uneven", "drop", "pad"])

@@ -17,7 +17,10 @@ from hpc_dl.data import ShardedSampler
 from hpc_dl.data.batches import keep_order
 from hpc_dl.keras.callbacks import CheckpointCallback
 
-pytestmark = pytest.mark.filterwarnings("ignore:__array__ implementation:DeprecationWarning")
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.filterwarnings("ignore:__array__ implementation:DeprecationWarning"),
+]
 
 
 def test_tf_data() -> None:

@@ -6,6 +6,8 @@ from hpc_dl.data.sampling import speed
 from hpc_dl.data.sampling.batch_split import Division, parse_balance
 from hpc_dl.data.sampling.state import Position
 
+pytestmark = pytest.mark.system
+
 
 @pytest.mark.parametrize(("other", "least", "most"), [(1000.0, 10, 20), (250.0, 200, 250)])
 def test_equal_ranks_exchange_them_seldom(

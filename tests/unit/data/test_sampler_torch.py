@@ -15,6 +15,8 @@ from torch.utils.data import DataLoader, Dataset
 from hpc_dl.data import ShardedSampler
 from hpc_dl.errors import OptionError
 
+pytestmark = pytest.mark.system
+
 
 def check(by_batches: bool, **options: Any) -> None:
     def train(sampler: ShardedSampler, steps: int | None) -> Batches:

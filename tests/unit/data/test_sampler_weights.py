@@ -4,6 +4,7 @@ import hashlib
 import math
 
 import numpy as np
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -15,6 +16,9 @@ from hpc_dl.data.sampling.order import (
     _uniform_numbers,
     random_bits,
 )
+
+pytestmark = pytest.mark.system
+
 
 WEIGHTS = st.lists(st.just(0.0) | st.floats(1e-300, 1e300), min_size=1, max_size=40).filter(any)
 

@@ -8,6 +8,9 @@ from hpc_dl.data import PackedDataset
 from hpc_dl.data.packing.readers.arrays import ColumnSource
 from hpc_dl.data.packing.readers.csv_tables import RecordBoundary
 
+pytestmark = pytest.mark.system
+
+
 STORED = Path(__file__).parents[2] / "golden" / "stored"
 
 

@@ -8,6 +8,9 @@ import pytest
 from hpc_dl.data import find_texts, read_text
 from hpc_dl.errors import DataError
 
+pytestmark = pytest.mark.system
+
+
 TEXT = "Grüße, 東京\nsecond line\n"
 
 

@@ -17,6 +17,9 @@ from hpc_dl.data.text.tokens import bytes_as_json
 from hpc_dl.errors import DataError, OptionError
 from unit.data.packing_sources import array, json_lines, packed, samples, write
 
+pytestmark = pytest.mark.system
+
+
 WORDS = ["the", "cat", "catalog", "1234567", "naïve", "東京", "a", "it's", "...", "</s>"]
 
 

@@ -10,6 +10,8 @@ from hpc_dl.data import Bytes, Windows, load_tokens, split_text
 from hpc_dl.data.text import loading, tokens
 from hpc_dl.errors import DataError
 
+pytestmark = pytest.mark.system
+
 
 def test_windows_cover_a_text_once_and_know_the_next_token() -> None:
     text = np.arange(100, dtype=np.uint8)

@@ -12,6 +12,9 @@ from hpc_dl.core import processes
 from hpc_dl.core.processes import Usage
 from hpc_dl.health.activity import Activity, MainThread, UsageSample, take_sample
 
+pytestmark = pytest.mark.system
+
+
 BUSY, ALLOCATES, WRITES = Usage(cpu=1.0), Usage(cpu=1.0, faults=999), Usage(written=1 << 20)
 
 

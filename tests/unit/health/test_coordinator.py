@@ -3,10 +3,14 @@
 import socket
 from pathlib import Path
 
+import pytest
 from fake_monitors import FakeJob
 
 from hpc_dl.health.records import read_hangs
 from hpc_dl.health.settings import ADDRESS
+
+pytestmark = pytest.mark.system
+
 
 STUCK = {3: ("running", "train.py:41")}
 

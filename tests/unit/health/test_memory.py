@@ -12,6 +12,9 @@ from hpc_dl.core.launcher_env import SAVE_SIGNAL
 from hpc_dl.health import memory, memory_usage
 from hpc_dl.health.memory import MemoryLog, MemoryWatch, NodeMemoryUsage, read_memory, read_oom_kill
 
+pytestmark = pytest.mark.system
+
+
 MB = 1 << 20
 RANK, WORKER = 100, 101
 

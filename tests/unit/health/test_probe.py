@@ -13,6 +13,8 @@ import pytest
 from hpc_dl.health.instrumentation import frame_chain
 from hpc_dl.health.probe import Probe
 
+pytestmark = pytest.mark.system
+
 
 class Activation:
     pass

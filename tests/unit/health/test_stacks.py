@@ -11,6 +11,8 @@ from hpc_dl.health.diagnosis import NodeReport, RankActivity, format_stacks
 from hpc_dl.health.records import COORDINATOR, FOLDER, Hang, append_hang
 from hpc_dl.health.stacks import parse_faulthandler
 
+pytestmark = pytest.mark.system
+
 
 def test_the_default_run_is_in_the_working_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]

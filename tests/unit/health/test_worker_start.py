@@ -11,6 +11,9 @@ import pytest
 
 from hpc_dl.health import collectives
 
+pytestmark = pytest.mark.system
+
+
 #: The last write may take long on a busy machine.
 LONG_EXIT = "from hpc_dl.health import accounting; accounting._EXIT_TIMEOUT = 200"
 

@@ -1,19 +1,12 @@
 """The Keras networks match their documentation; in a process without other frameworks."""
 
-import importlib.util
 import os
 import subprocess
 import sys
 
 import pytest
 
-pytestmark = [
-    pytest.mark.system,
-    pytest.mark.skipif(
-        importlib.util.find_spec("keras") is None or importlib.util.find_spec("tensorflow") is None,
-        reason="Keras with TensorFlow is not installed",
-    ),
-]
+pytestmark = [pytest.mark.slow, pytest.mark.needs("keras", "tensorflow")]
 
 NETWORKS = """
 import keras, numpy as np
@@ -70,11 +63,7 @@ for smoothing in (0.0, 0.1, 0.9):
 """
 
 
-@pytest.mark.parametrize(
-    "script",
-    [NETWORKS, *(pytest.param(script, marks=pytest.mark.slow) for script in (LOSS, L2))],
-    ids=["networks", "loss", "l2"],
-)
+@pytest.mark.parametrize("script", [NETWORKS, LOSS, L2], ids=["networks", "loss", "l2"])
 def test_in_keras(script: str) -> None:
     done = subprocess.run(
         [sys.executable, "-c", script],

@@ -12,6 +12,8 @@ import hpc_dl.tensorflow
 import hpc_dl.tensorflow.keras
 from hpc_dl.errors import OptionError
 
+pytestmark = pytest.mark.system
+
 
 def test_tensorflow_has_the_keras_names_of_horovod():
     assert hpc_dl.tensorflow.SyncBatchNormalization is hpc_dl.keras.SyncBatchNormalization

@@ -12,6 +12,9 @@ from hpc_dl.errors import OptionError
 from hpc_dl.keras.synchronizer import rename_states
 from hpc_dl.sync.rank_state import rename_by_position
 
+pytestmark = pytest.mark.system
+
+
 STATE = {"net/a/kernel": {"residual": np.ones(2), "state.q.net/a/kernel": np.ones(3)}}
 
 

@@ -16,7 +16,10 @@ from hpc_dl.errors import OptionError
 from hpc_dl.keras.backend import to_numpy
 from hpc_dl.keras.callbacks import schedule
 
-pytestmark = pytest.mark.filterwarnings("ignore:__array__ implementation:DeprecationWarning")
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.filterwarnings("ignore:__array__ implementation:DeprecationWarning"),
+]
 
 
 class Model(keras.Model):

@@ -12,7 +12,10 @@ from hpc_dl.keras.server_optimizer import optimizers
 from hpc_dl.keras.strategies import KerasModel
 from hpc_dl.strategies.server.placement import split_parameters
 
-pytestmark = pytest.mark.filterwarnings("ignore:__array__ implementation:DeprecationWarning")
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.filterwarnings("ignore:__array__ implementation:DeprecationWarning"),
+]
 
 OPTIMIZERS: dict[str, Callable[[], Any]] = {
     "muon": lambda: keras.optimizers.Muon(0.1, exclude_layers=["output"]),

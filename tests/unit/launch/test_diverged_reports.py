@@ -16,6 +16,9 @@ from hpc_dl.observe.reporter import Reporter
 from unit.cli.test_report_page import page_of
 from unit.launch.test_slurm_submission import here, hpc_dl, write_history  # noqa: F401
 
+pytestmark = pytest.mark.system
+
+
 NAN, INF = float("nan"), float("inf")
 
 

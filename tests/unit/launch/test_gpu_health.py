@@ -9,6 +9,9 @@ import pytest
 from hpc_dl.core.framework_variables import VISIBLE_DEVICES
 from hpc_dl.health import devices
 
+pytestmark = pytest.mark.system
+
+
 #: Two GPUs, of which variables describe the second. Without ACTION, the driver is an old one.
 NVIDIA_SMI = """#!/bin/sh
 [ -z "$FAILURE" ] || { echo "$FAILURE"; exit 9; }

@@ -7,6 +7,8 @@ import pytest
 from hpc_dl.errors import LaunchError
 from hpc_dl.launch import patches
 
+pytestmark = pytest.mark.system
+
 
 class SingleDeviceStrategy:
     pass

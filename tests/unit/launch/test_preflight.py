@@ -23,6 +23,9 @@ from hpc_dl.cli.checks.nodes import (
 from hpc_dl.core.network import neighbour_pairs
 from hpc_dl.health.devices import Gpu, device_problems, find_gpus
 
+pytestmark = pytest.mark.system
+
+
 GOOD = Gpu("GPU-1", "H200", 0)
 VERSIONS = {"numpy": "2.0"}
 

@@ -1,6 +1,10 @@
 """A run directory is left as it was if its job is not queued."""
 
+import pytest
+
 from hpc_dl.launch.slurm.run_changes import RunChanges
+
+pytestmark = pytest.mark.system
 
 
 def test_a_file_that_is_replaced_twice_is_restored(tmp_path):

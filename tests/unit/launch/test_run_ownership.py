@@ -16,8 +16,6 @@ from hpc_dl.cli import main
 from hpc_dl.launch import lightning_checkpoints
 from hpc_dl.launch.slurm import arrays, record, supervisor
 
-pytestmark = pytest.mark.system
-
 #: Keeps the script and the variables of the last job. scontrol knows the jobs that have a file.
 SBATCH = """#!/bin/sh
 for script; do :; done

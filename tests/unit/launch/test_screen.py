@@ -23,6 +23,8 @@ from hpc_dl.launch.screen import (
     visible_part,
 )
 
+pytestmark = pytest.mark.system
+
 
 def make_screen(
     *, terminal: bool = False, prefix: bool = True, colour: tuple[bool, bool] = (False, False)

@@ -7,6 +7,9 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.system
+
+
 RUNNER = (sys.executable, "-m", "hpc_dl.launch.shell")
 
 

@@ -11,8 +11,6 @@ from hpc_dl.launch.slurm.jobs import explain_reason, find, parse
 from hpc_dl.launch.slurm.programs import call
 from hpc_dl.launch.slurm.record import Record
 
-pytestmark = pytest.mark.system
-
 LINE = (
     "JobId=17 ArrayJobId=12 ArrayTaskId=3 JobName=a b UserId=me(1) JobState=FAILED "
     "Reason=NonZeroExitCode Dependency=(null) Requeue=1 Restarts=2 ExitCode=0:9 RunTime=1-00:00:05 "

@@ -8,8 +8,6 @@ from fake_slurm import Job, ranks
 
 from hpc_dl.launch.slurm import record
 
-pytestmark = pytest.mark.system
-
 RELEASED = Path(__file__).parents[2] / "golden" / "released"
 
 

@@ -8,17 +8,13 @@ from pathlib import Path
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from slurm_scripts import GOLDEN, kept, names
+from slurm_scripts import GOLDEN, golden_names, kept
 from slurm_scripts import script as script_for
 
 from hpc_dl.errors import OptionError
 from hpc_dl.launch.slurm.render import JobSpec, expanded, option, prepared, render, templates, words
 from hpc_dl.launch.slurm.settings import Settings, merge, read
 from hpc_dl.launch.slurm.submission import apply_sbatch_arguments
-
-pytestmark = pytest.mark.system
-
-EACH = pytest.mark.parametrize(("template", "site"), names())
 
 
 def bash(text: str, **variables: str) -> str:
@@ -28,14 +24,14 @@ def bash(text: str, **variables: str) -> str:
     return done.stdout.decode()
 
 
-@EACH
+@pytest.mark.parametrize(("template", "site"), golden_names())
 def test_a_script_is_as_it_was(template: str, site: str) -> None:
     """If the change is meant: `python tests/support/slurm_scripts.py`."""
     assert script_for(template, site) == kept(template, site).read_text()
 
 
 def test_there_is_no_golden_file_too_many() -> None:
-    assert {path.name for path in GOLDEN.iterdir()} == {kept(*pair).name for pair in names()}
+    assert {path.name for path in GOLDEN.iterdir()} == {kept(*pair).name for pair in golden_names()}
 
 
 @given(st.lists(st.text(st.characters(codec="utf-8", exclude_characters="\0"))))

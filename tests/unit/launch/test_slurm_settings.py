@@ -13,8 +13,6 @@ from hpc_dl.launch.slurm import site
 from hpc_dl.launch.slurm.jobs import duration, seconds
 from hpc_dl.launch.slurm.settings import Settings, check, merge, read
 
-pytestmark = pytest.mark.system
-
 
 @pytest.mark.parametrize(
     ("given", "message"),

@@ -241,7 +241,9 @@ def test_a_job_that_could_not_save_in_time_is_requeued(job: Job) -> None:
     )
 
 
-@pytest.mark.parametrize("file", ["run/last.pt", "model/weights.h5"])
+@pytest.mark.parametrize(
+    "file", ["run/last.pt", pytest.param("model/weights.h5", marks=pytest.mark.slow)]
+)
 def test_a_script_that_saves_by_itself_is_started_again(job: Job, file: str) -> None:
     """As with torch.save, into the run directory or the current one."""
     job.answer("state", TIMED_OUT)

@@ -13,6 +13,9 @@ from hpc_dl.launch.elastic.size_changes import FILE, SizeChange
 from hpc_dl.observe.reporter import Reporter
 from unit.launch.test_slurm_submission import here, hpc_dl, write_history  # noqa: F401
 
+pytestmark = pytest.mark.system
+
+
 NOON = time.mktime((2026, 1, 15, 12, 0, 0, 0, 0, -1))
 BEGUN = SizeChange(NOON, 2, 0, "the job has begun")
 LOST = SizeChange(NOON + 5, 1, 40, "rank 1 (n2) is lost: no answer")

@@ -9,6 +9,8 @@ import pytest
 
 from hpc_dl.launch import worker
 
+pytestmark = pytest.mark.system
+
 
 class Model:
     """Stands for torch's DistributedDataParallel."""

@@ -27,6 +27,9 @@ from hpc_dl.health.ledger import (
 )
 from hpc_dl.health.memory import MEMORY, NodeMemoryUsage
 
+pytestmark = pytest.mark.system
+
+
 #: The Unix time at which the runs of these tests begin.
 T = 1_700_000_000.0
 ODD = "<script>[/red]"

@@ -17,6 +17,8 @@ from hpc_dl.observe.heartbeat import read_heartbeats
 from hpc_dl.observe.stragglers import SlowRank
 from hpc_dl.tracing import StepTimes
 
+pytestmark = pytest.mark.system
+
 
 @pytest.fixture(autouse=True)
 def _at_once(monkeypatch: pytest.MonkeyPatch) -> None:

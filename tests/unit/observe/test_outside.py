@@ -8,6 +8,8 @@ from hpc_dl.observe import heartbeat
 from hpc_dl.observe.heartbeat import RunPosition, RunPositionWriter, read_run_position
 from hpc_dl.observe.plots import comparison
 
+pytestmark = pytest.mark.system
+
 
 def test_a_position_estimates_the_time_left(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -22,6 +22,9 @@ from hpc_dl.observe.heartbeat import read_heartbeats
 from hpc_dl.observe.progress import format_metrics
 from hpc_dl.observe.run import Stopwatch, result_table
 
+pytestmark = pytest.mark.system
+
+
 EPOCHS, STEPS, IMAGES = 3, 4, 32
 
 

@@ -7,6 +7,8 @@ import pytest
 
 from hpc_dl.observe.svg_charts import ChartSeries, line_chart
 
+pytestmark = pytest.mark.system
+
 
 @pytest.mark.parametrize("epochs", [1, 2, 3, 12, 25, 120])
 def test_epochs_have_whole_labels(epochs: int) -> None:

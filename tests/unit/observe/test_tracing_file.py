@@ -3,8 +3,12 @@
 import json
 from pathlib import Path
 
+import pytest
+
 from hpc_dl.core.step_clock import TRAINING, EventLog
 from hpc_dl.observe import trace_file
+
+pytestmark = pytest.mark.system
 
 
 def test_each_rank_is_a_process_with_threads(tmp_path: Path) -> None:

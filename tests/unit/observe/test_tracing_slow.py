@@ -17,6 +17,9 @@ from hpc_dl.observe.stragglers import (
 )
 from hpc_dl.tracing import StepTimes
 
+pytestmark = pytest.mark.system
+
+
 #: A step of 100 ms on a rank that waits for no other: data, compute, reduction.
 USUAL = StepTimes(1, 0.01, 0.07, 0.02)
 HOSTS = ("a", "a", "b", "b", "c", "c")

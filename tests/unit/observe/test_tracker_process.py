@@ -13,6 +13,9 @@ from hpc_dl.observe import tracker_process, trackers
 from hpc_dl.observe.tracker_process import TrackerEntry, deliver
 from hpc_dl.observe.trackers import Trackers
 
+pytestmark = pytest.mark.system
+
+
 TRACKERS = """
 import os, signal, time
 

@@ -6,6 +6,9 @@ import pytest
 from hpc_dl.compress import Segment, Unit, only, policy_of
 from hpc_dl.strategies.codecs import ArrayCodec, DeltaCodec, ErrorFeedback
 
+pytestmark = pytest.mark.system
+
+
 UNIT = Unit((Segment("a", (64, 40), 0), Segment("b", (0,), 2560), Segment("c", (37,), 2560)), 2597)
 EACH = pytest.mark.parametrize(
     "compression",

@@ -15,14 +15,11 @@ VARIANTS = [
     "post_local:start=10,every=4,reverse=true",
     "diloco:every=4,momentum=0.5",
     "diloco:every=4,fragments=2,delay=2",
-    "fedavg:every=4",
     "fedavg:every=4,fraction=0.5",
     "easgd",
     "round_robin",
     "gossip:kind=dpsgd,topology=ring",
-    "gossip:kind=dpsgd,topology=random",
     "gossip:kind=sgp",
-    "gossip:kind=sgp,topology=torus",
     "gossip:kind=adpsgd",
     "parameter_server",
     "parameter_server:mode=ssp,servers=2",
@@ -31,6 +28,8 @@ VARIANTS = [
     "async_lock",
     "hogwild",
 ]
+#: Further options of algorithms that are listed above.
+MORE = ["fedavg:every=4", "gossip:kind=dpsgd,topology=random", "gossip:kind=sgp,topology=torus"]
 SPARSE = ["sparseloco:every=2,density=0.25", "sparseloco:every=4,density=0.5,fragments=2,delay=2"]
 
 
@@ -39,7 +38,7 @@ def test_all_names_are_tested() -> None:
 
 
 class TestOurs(StrategyConformance):
-    @pytest.fixture(params=VARIANTS)
+    @pytest.fixture(params=[*VARIANTS, *(pytest.param(v, marks=pytest.mark.slow) for v in MORE)])
     def strategy(self, request: pytest.FixtureRequest) -> str:
         return request.param
 

@@ -9,6 +9,8 @@ import pytest
 from hpc_dl.comm import run_threads
 from hpc_dl.strategies.messages import MessageChannel
 
+pytestmark = pytest.mark.system
+
 
 @pytest.mark.parametrize("piece_bytes", [0, 1, 8, 25, 1000])
 def test_messages_of_a_rank_arrive_whole_and_in_order(piece_bytes: int) -> None:

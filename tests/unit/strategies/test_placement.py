@@ -9,6 +9,9 @@ from hpc_dl.compress import Segment, Unit
 from hpc_dl.errors import OptionError
 from hpc_dl.strategies.server.placement import assign_pieces, hash_ring, split_parameters
 
+pytestmark = pytest.mark.system
+
+
 SERVERS = st.sets(st.integers(0, 50), min_size=1, max_size=8)
 KEYS = [f"layer{i}.weight/{start}" for i in range(40) for start in range(0, 1000, 100)]
 

@@ -9,6 +9,8 @@ from hpc_dl.errors import OptionError, UnsupportedError
 from hpc_dl.strategies import make, names
 from hpc_dl.testing.strategies import LeastSquares, begin
 
+pytestmark = pytest.mark.system
+
 
 @pytest.mark.parametrize("name", names())
 def test_a_name_and_its_default_options_make_the_same_strategy(name: str) -> None:

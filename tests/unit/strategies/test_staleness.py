@@ -5,6 +5,8 @@ import pytest
 
 from hpc_dl.strategies.server.shard import GradientPush, ParameterStore
 
+pytestmark = pytest.mark.system
+
 
 class RecordingOptimizer:
     """Records the factors on its learning rate."""

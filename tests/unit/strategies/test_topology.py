@@ -8,6 +8,9 @@ from hypothesis import strategies as st
 from hpc_dl.errors import OptionError
 from hpc_dl.strategies.topology import TOPOLOGIES, neighbours, sources, targets, topology
 
+pytestmark = pytest.mark.system
+
+
 EACH = pytest.mark.parametrize("name", sorted(TOPOLOGIES))
 SIZES, STEPS = st.integers(2, 33), st.integers(0, 1000)
 

@@ -32,6 +32,9 @@ from hpc_dl.sync.exchange import Health, make_exchange
 from hpc_dl.testing import run_threads
 from hpc_dl.testing.same import assert_same_bytes
 
+pytestmark = pytest.mark.system
+
+
 LENGTH = 1600
 SHAPE = (40, 40)
 FINE = Health(gradient=1, corrected=1, product=0.9, sent=0.9, residual=0.1, not_finite=0)

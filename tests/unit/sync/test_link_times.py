@@ -10,6 +10,8 @@ from hpc_dl.comm.tcp.member import Member
 from hpc_dl.sync.step_monitor import DEFAULT_SECONDS, ProbeSchedule, time_links
 from hpc_dl.world import Group
 
+pytestmark = pytest.mark.system
+
 
 def time_on_four_hosts(comm: ElasticCommunicator, member: Member) -> tuple[int, float]:
     seconds = time_links(Group(comm), [0, 1, 2, 3], 1 << 12)

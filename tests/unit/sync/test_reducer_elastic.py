@@ -20,6 +20,9 @@ from hpc_dl.sync import reducer
 from hpc_dl.testing.members import MemberKilled, run_elastic_members
 from hpc_dl.world import Group
 
+pytestmark = pytest.mark.system
+
+
 SHAPES = [(40, 30), (30,), (50, 20), (7,)]
 STEPS, LOST_AT = 7, 3
 

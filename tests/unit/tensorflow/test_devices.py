@@ -13,6 +13,8 @@ import hpc_dl.tensorflow as hvd
 from hpc_dl.errors import MissingComponentError, NotInitializedError
 from hpc_dl.tensorflow import devices
 
+pytestmark = pytest.mark.system
+
 
 def gpu_options(context: Any) -> tuple[str, bool]:
     options = context._compute_gpu_options()

@@ -14,6 +14,8 @@ from hpc_dl.sync import Reducer
 from hpc_dl.testing import faults, run_threads
 from hpc_dl.testing.faults import Fault, InjectedError, Injector, parse
 
+pytestmark = pytest.mark.system
+
 
 def test_parse() -> None:
     assert parse("kill@4:20,delay=0.5@1:3,stop@0:7:save") == [

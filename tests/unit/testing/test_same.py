@@ -5,6 +5,8 @@ import pytest
 
 from hpc_dl.testing.same import assert_same_bytes
 
+pytestmark = pytest.mark.system
+
 
 def test_same() -> None:
     x = np.array([0.0, np.nan, np.inf], np.float32)

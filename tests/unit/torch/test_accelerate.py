@@ -5,6 +5,9 @@ import torch
 
 from hpc_dl.torch_backend import use_cpus_in_accelerate
 
+pytestmark = pytest.mark.system
+
+
 RANK = {"HPC_DL_LAUNCH_VARIABLES": "RANK WORLD_SIZE", "WORLD_SIZE": "2"}
 
 

@@ -11,6 +11,9 @@ from torch.nn.functional import cross_entropy
 from hpc_dl.torch.parallel import chunked_loss as chunking
 from hpc_dl.torch.parallel.chunked_loss import DeferredLogits, chunked_loss
 
+pytestmark = pytest.mark.system
+
+
 VOCABULARY = 37
 
 

@@ -15,6 +15,8 @@ from hpc_dl.torch.ddp.comm_hook import CommHookState, Shards, mark_state
 from hpc_dl.torch.ddp.patches import find_owners
 from hpc_dl.torch.ddp.reducer import connect
 
+pytestmark = pytest.mark.system
+
 
 class Ranks(NamedTuple):
     """What a reduction asks of a process group."""

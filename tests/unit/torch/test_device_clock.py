@@ -7,6 +7,8 @@ from hpc_dl.core.arrays import gpus
 from hpc_dl.torch.sync import device_clock
 from hpc_dl.torch.sync.device_clock import DeviceClock
 
+pytestmark = pytest.mark.system
+
 
 class Gpu:
     """Stands for ``torch.cuda``: its events tell the times that the test gives."""

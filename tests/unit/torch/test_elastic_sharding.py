@@ -1,7 +1,6 @@
 """Sharded optimizers of elastic jobs train on when ranks, threads of this process, are lost."""
 
 import copy
-import importlib.util
 import os
 import subprocess
 import sys
@@ -13,6 +12,7 @@ from typing import Any
 import pytest
 import torch
 from elastic_ranks import Job, KillingJob, kill
+from harness.components import require
 
 import hpc_dl.torch as hvd
 from hpc_dl.checkpoint import Checkpointer
@@ -246,8 +246,7 @@ def test_a_part_is_lost_with_its_copy(tmp_path: Path) -> None:
 @pytest.mark.parametrize("backend", ["torch", "tensorflow"])
 def test_optimizers_of_keras(backend: str, tmp_path: Path) -> None:
     """They need a process of their own, which has one backend."""
-    if importlib.util.find_spec("keras") is None or importlib.util.find_spec(backend) is None:
-        pytest.skip("Keras or its backend is not installed")
+    require("keras", backend)
     script = Path(__file__).parents[2] / "support" / "keras_elastic_sharding.py"
     done = subprocess.run(
         [sys.executable, str(script), str(tmp_path)],

@@ -1,9 +1,12 @@
 """The released bucket planner still takes the same arguments and returns the same buckets."""
 
+import pytest
 import torch
 
 from hpc_dl.sync.zero.partition import RowShard
 from hpc_dl.torch.zero.former_buckets import plan_buckets
+
+pytestmark = pytest.mark.system
 
 
 def test_a_large_parameter_is_split_and_a_small_one_fills_its_last_bucket():

@@ -5,6 +5,8 @@ import torch
 
 import hpc_dl.torch as hvd
 
+pytestmark = pytest.mark.system
+
 
 def factor(decay: float, steps: int) -> tuple[float, torch.Tensor]:
     """Return by how much the frozen ratio is scaled, and the step without weight decay."""

@@ -25,7 +25,7 @@ from hpc_dl.strategies.periodic import Periodic
 from hpc_dl.sync.step_monitor import monitor_of
 from hpc_dl.world import current
 
-pytestmark = pytest.mark.timeout(120)
+pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]
 STREAMING = "diloco:every=4,fragments=2,delay=2"
 SPARSE = "sparseloco:every=4,density=0.25,fragments=2,delay=1"
 OPTIMIZERS = {

@@ -3,6 +3,7 @@
 import json
 from types import SimpleNamespace
 
+import pytest
 import torch
 import torch.distributed as dist
 from torch.overrides import TorchFunctionMode
@@ -10,6 +11,8 @@ from torch.overrides import TorchFunctionMode
 from hpc_dl.health import collectives
 from hpc_dl.torch.patches import is_read_by_scaler
 from hpc_dl.torch.pipelining.patches import multiplying_scaler
+
+pytestmark = pytest.mark.system
 
 
 def test_a_scaler_is_found_from_its_multiplication():

@@ -3,9 +3,13 @@
 import re
 from pathlib import Path
 
+import pytest
 import torch
 
 from hpc_dl.torch.backend.process_group import HpcDlProcessGroup
+
+pytestmark = pytest.mark.system
+
 
 HEADER = Path(torch.__file__).parent / "include/torch/csrc/distributed/c10d/PyProcessGroup.hpp"
 

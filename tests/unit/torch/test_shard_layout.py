@@ -7,6 +7,8 @@ from hpc_dl.sync.zero.partition import divide
 from hpc_dl.torch.pipelining.schedules import SCHEDULES, Action, forward_order
 from hpc_dl.torch.zero.device_layout import ChunkLayout, copy_all, divide_evenly
 
+pytestmark = pytest.mark.system
+
 
 @pytest.mark.parametrize("ranks", [2, 3, 7, 200])
 @pytest.mark.parametrize("division", [divide_evenly, divide])

@@ -10,6 +10,9 @@ from hpc_dl.comm import Communicator, run_threads
 from hpc_dl.errors import OptionError
 from hpc_dl.torch.parameters import rates_of, using_rates
 
+pytestmark = pytest.mark.system
+
+
 SIZE = 2
 
 

@@ -22,6 +22,9 @@ from hpc_dl.strategies import Setting, make, names
 from hpc_dl.strategies.local_sgd import LocalSgd
 from hpc_dl.strategies.session import StrategySession
 
+pytestmark = pytest.mark.system
+
+
 SIZE, HALF = 3, 5
 REPEATABLE = [name for name in names() if make(name).repeatable and name != "allreduce"]
 

@@ -8,6 +8,8 @@ import hpc_dl.torch as hvd
 from hpc_dl.comm import SerialCommunicator, run_threads
 from hpc_dl.errors import NotInitializedError, OptionError
 
+pytestmark = pytest.mark.system
+
 
 @pytest.mark.parametrize("size", [1, 2, 3, 8])
 @pytest.mark.parametrize("name", OPTIMIZERS)

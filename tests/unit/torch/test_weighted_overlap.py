@@ -16,6 +16,9 @@ from hpc_dl.strategies.allreduce import OverlappedAverage
 from hpc_dl.sync import chunks, reducer
 from hpc_dl.sync import reducer_cache as reducers
 
+pytestmark = pytest.mark.system
+
+
 SIZE, STEPS, ODD = 3, 7, 4
 #: Computes gradients with a network, an optimizer and the number of a step; False drops them.
 Script = Callable[[Any, Any, int], bool | None]
