@@ -38,8 +38,6 @@ TARGET_SECONDS = 15.0
 HANG_TIMEOUT, PAUSE_SECONDS = 10, 22
 #: Seconds for a job to reach its fault, and then for an answer.
 START_LIMIT, ANSWER_LIMIT = 300.0, 40.0
-#: Halves the time that the ranks spend on importing torch.
-QUICK_START = SCRIPT.parents[2] / "tests" / "support" / "quick_start"
 
 #: Times what the probe adds to each optimizer step and each batch.
 HOOKS = """\
@@ -95,8 +93,7 @@ class Result(NamedTuple):
 
 @contextmanager
 def started(command: Sequence[object], folder: Path) -> Iterator["subprocess.Popen[bytes]"]:
-    path = os.pathsep.join(filter(None, (str(QUICK_START), os.environ.get("PYTHONPATH"))))
-    environment = os.environ | {"PYTHONPATH": path, "OMP_NUM_THREADS": "1"}
+    environment = os.environ | {"OMP_NUM_THREADS": "1"}
     with (folder / "log").open("wb") as log:
         job = subprocess.Popen(
             [sys.executable, *map(str, command)],

@@ -14,7 +14,6 @@ import sys
 import threading
 import time
 from pathlib import Path
-from types import SimpleNamespace
 
 import torch
 import torch.distributed as dist
@@ -22,11 +21,6 @@ import torch.distributed as dist
 API, KIND = sys.argv[1:3]
 ODD_RANK, FAULT_STEP, SECONDS = map(int, sys.argv[3:6])
 RANK = int(os.environ["RANK"])
-
-# DDP would import Dynamo to read one setting, which doubles the CPU time of a run. Use the test
-# suite's lazy imports to put that off.
-if late := getattr(sys.modules.get("sitecustomize"), "LATE", None):
-    late["torch._dynamo"]["utils"] = SimpleNamespace(get_optimize_ddp_mode=lambda: "ddp_optimizer")
 
 
 def is_due(kind: str, step: int) -> bool:

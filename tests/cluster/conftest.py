@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 from disturbances import Disturbed, lose_nodes, start
-from slurm_cluster import DIGITS, TIMEOUT, Cluster, unavailable
+from harness.components import missing, problem
+from slurm_cluster import DIGITS, TIMEOUT, Cluster
 from waiting import wait_until
 
 from hpc_dl.errors import MissingComponentError
@@ -32,7 +33,7 @@ def takes_long(item: pytest.Item) -> bool:
 
 @pytest.fixture(scope="session", autouse=True)
 def _begin_early(request: pytest.FixtureRequest) -> None:
-    if any(map(takes_long, request.session.items)) and not unavailable():
+    if any(map(takes_long, request.session.items)) and not problem("slurm"):
         request.getfixturevalue("disturbed")
 
 
@@ -46,7 +47,7 @@ def _cluster() -> Iterator[Cluster]:
         with Cluster(folder) as cluster:
             yield cluster
     except MissingComponentError as error:
-        pytest.skip(str(error))
+        missing(str(error))
     finally:
         shutil.rmtree(folder)
 

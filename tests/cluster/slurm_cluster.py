@@ -123,11 +123,9 @@ exec slurmd -D -f "$3" -N "$1"
 
 def unavailable() -> str:
     """Say why there can be no cluster here; empty if there can."""
-    if reason := os.environ.get("WITHOUT_SLURM"):  # of packages.sh
-        return reason
     missing = [program for program in PROGRAMS if shutil.which(program) is None]
     if missing:
-        return f"no {', '.join(missing)} here; as root on Debian `make test-cluster` installs them"
+        return f"no {', '.join(missing)} here; as root on Debian `make components` installs them"
     return no_hosts()
 
 

@@ -6,6 +6,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from harness.components import missing
 from slurm_cluster import Cluster
 
 pytestmark = [pytest.mark.system, pytest.mark.needs("slurm")]
@@ -101,7 +102,7 @@ print("step", os.environ["SLURM_STEP_ID"])
 def test_the_task_map_of_pals_is_read(cluster: Cluster) -> None:
     """Slurm's plugin for Cray systems writes the same file as their mpiexec."""
     if "cray_shasta" not in (listed := cluster.run(["srun", "--mpi=list"])).stdout + listed.stderr:
-        pytest.skip("this Slurm has no cray_shasta plugin")
+        missing("this Slurm has no cray_shasta plugin; put one that has it first on PATH")
     read = (
         "import os; from hpc_dl.core.task_map import _read_apinfo; "
         "print(*_read_apinfo(os.environ['PALS_APINFO']))"

@@ -23,7 +23,7 @@ def test_a_slow_network_ends_the_job_and_excludes_no_node(cluster: Cluster, tmp_
     assert not excluded.exists() or not excluded.read_text()
 
 
-@pytest.mark.slow
+@pytest.mark.promise("node checks")
 def test_a_node_with_a_failed_gpu_is_replaced(cluster: Cluster, tmp_path: Path) -> None:
     (tmp_path / "hello.py").write_text(HELLO)
     add_nvidia_smi(tmp_path, "h2")

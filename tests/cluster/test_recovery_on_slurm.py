@@ -12,7 +12,7 @@ from slurm_cluster import Cluster
 
 from hpc_dl.health.restarts import read_restarts
 
-pytestmark = [pytest.mark.slow, pytest.mark.needs("slurm")]
+pytestmark = [pytest.mark.system, pytest.mark.needs("slurm")]
 
 
 def submit(cluster: Cluster, folder: Path, fault: str, *options: object) -> tuple[int, str]:
@@ -27,7 +27,11 @@ def actions(folder: Path) -> list[tuple[str, str, list[str]]]:
     return [(x.cause, x.action, list(x.excluded)) for x in read_restarts(folder / "run")]
 
 
-@pytest.mark.parametrize(("fault", "cause"), [("hang", "hang"), ("abort", "device error")])
+@pytest.mark.parametrize(
+    ("fault", "cause"),
+    [("hang", "hang"), pytest.param("abort", "device error", marks=pytest.mark.slow)],
+)
+@pytest.mark.promise("Hangs are diagnosed", "A hung job is restarted")
 def test_a_job_on_healthy_nodes_restarts_in_its_allocation(
     cluster: Cluster, tmp_path: Path, fault: str, cause: str
 ) -> None:
@@ -37,6 +41,11 @@ def test_a_job_on_healthy_nodes_restarts_in_its_allocation(
     assert re.findall(r"h1 begins at step (\d+)", log) == ["0", "30"]
     assert actions(tmp_path) == [(cause, "restart", [])]
     assert sorted(checked.read_text().split()) == ["h1", "h2"]
+    assert log.count(failing_training.expected_result()) == 2, log
+    if fault == "hang":
+        source = Path(failing_training.__file__).read_text()
+        line = source[: source.index("time.sleep(1000)")].count("\n") + 1
+        assert f"rank 1 on h2 has been at failing_training.py:{line} " in log, log
 
 
 def test_a_job_is_requeued_without_a_node_with_ecc_errors(cluster: Cluster, tmp_path: Path) -> None:
@@ -48,6 +57,7 @@ def test_a_job_is_requeued_without_a_node_with_ecc_errors(cluster: Cluster, tmp_
     assert actions(tmp_path) == [("device error", "requeue", ["h2"])]
 
 
+@pytest.mark.slow
 def test_an_elastic_job_evicts_a_hung_rank(cluster: Cluster, tmp_path: Path) -> None:
     sizes = ("--elastic", "--set=spare_nodes=0", "--set=least_nodes=1")
     code, log = submit(cluster, tmp_path, "hang", "--hang-timeout=10", *sizes)
@@ -57,6 +67,7 @@ def test_an_elastic_job_evicts_a_hung_rank(cluster: Cluster, tmp_path: Path) -> 
     assert actions(tmp_path) == [("hang", "evict", [])]
 
 
+@pytest.mark.slow
 def test_a_leaking_job_saves_and_its_kill_is_reported(cluster: Cluster, tmp_path: Path) -> None:
     """The cluster has no cgroup plugin, so rank 1 moves itself into a cgroup."""
     with memory_cgroup(600) as inside:

@@ -3,6 +3,8 @@
 import json
 import subprocess
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -14,6 +16,7 @@ from disturbances import (
     Disturbed,
     digest,
     first_steps,
+    hold,
     log_of,
     wait_for_the_end,
 )
@@ -43,6 +46,9 @@ def weights(tmp_path_factory: pytest.TempPathFactory) -> str:
 
 
 @pytest.mark.parametrize("name", SHORT)
+@pytest.mark.promise(
+    "Slurm jobs resume", "requeues the job after time limits, preemption and node failures"
+)
 def test_the_end_of_its_time(disturbed: Disturbed, weights: str, name: str) -> None:
     """A job that goes back into the queue, and jobs that follow each other."""
     run = disturbed.folder / name
@@ -59,6 +65,9 @@ def test_ranks_that_ignore_the_signal_to_save(disturbed: Disturbed) -> None:
 
 
 @pytest.mark.parametrize("name", LOSING)
+@pytest.mark.promise(
+    "Slurm jobs resume", "requeues the job after time limits, preemption and node failures"
+)
 def test_a_node_loses_its_power(disturbed: Disturbed, weights: str, name: str) -> None:
     run = disturbed.folder / name
     lost = disturbed.lost.result(2 * TIMEOUT)[name]
@@ -80,6 +89,37 @@ def test_a_spare_node_steps_in(disturbed: Disturbed) -> None:
     assert first in before
 
 
+@contextmanager
+def preempted(cluster: Cluster, job: str) -> Iterator[None]:
+    """Preempt a job, enter during its grace time, and then wait for the urgent job to end."""
+    urgent = ("srun", "--partition=high", "--nodes=4", "--exclusive", "true")
+    with subprocess.Popen(urgent, env=cluster.environment) as other:
+        assert wait_until(
+            lambda: "PreemptTime=None" not in cluster.slurm("scontrol", "show", "job", job), TIMEOUT
+        )
+        yield
+        assert other.wait(TIMEOUT) == 0
+
+
+@pytest.mark.promise(
+    "Slurm jobs resume", "requeues the job after time limits, preemption and node failures"
+)
+def test_a_preempted_job_saves_and_resumes(cluster: Cluster, tmp_path: Path, weights: str) -> None:
+    run = tmp_path / "run"
+    held = hold(run)
+    options = ("--nodes=2", "--set=preflight=false", "--sbatch-arg=--exclusive", "--run-dir=run")
+    cluster.submit(tmp_path, TRAINING, *options, "--", STEPS, 0.05)
+    (job,) = json.loads((run / "submit.json").read_text())["jobs"]
+    assert wait_until(lambda: any(run.glob("checkpoints/*/manifest.json")), TIMEOUT), log_of(run)
+    with preempted(cluster, job):
+        held.unlink()
+    wait_for_the_end(run)
+    assert "hpc-dl: saved; requeued" in log_of(run)
+    first, second = first_steps(run)
+    assert first == 0 < second
+    assert digest(run) == weights
+
+
 @pytest.mark.slow
 def test_another_job_needs_its_nodes(cluster: Cluster, tmp_path: Path, digits: Path) -> None:
     script, *size = DIGITS.before
@@ -91,13 +131,8 @@ def test_another_job_needs_its_nodes(cluster: Cluster, tmp_path: Path, digits: P
     assert wait_until((run / "position.json").exists, TIMEOUT), log_of(run)
     # It holds still until the other job is there, or it might be through before.
     cluster.slurm("scancel", "--signal=STOP", job)
-    urgent = ("srun", "--partition=high", "--nodes=4", "--exclusive", "true")
-    with subprocess.Popen(urgent, env=cluster.environment) as other:
-        assert wait_until(
-            lambda: "PreemptTime=None" not in cluster.slurm("scontrol", "show", "job", job), TIMEOUT
-        )
+    with preempted(cluster, job):
         cluster.slurm("scancel", "--signal=CONT", job)
-        assert other.wait(TIMEOUT) == 0
     wait_for_the_end(run)
     assert "hpc-dl: saved; requeued" in log_of(run)
     assert digest(run) == digest(digits)

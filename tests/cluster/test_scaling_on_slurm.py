@@ -11,7 +11,7 @@ from disturbances import log_of, wait_for_the_end
 from slurm_cluster import TIMEOUT, Cluster
 from waiting import wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.needs("slurm")]
+pytestmark = [pytest.mark.system, pytest.mark.needs("slurm")]
 
 PLAIN = ("--set", "preflight=false", "--mem", "8G")
 #: Trains until it is told to stop, or the file `enough` exists. The file `slow` names a slow node.
@@ -47,6 +47,7 @@ def script(tmp_path: Path) -> Path:
     return path
 
 
+@pytest.mark.slow
 def test_a_script_without_an_end_is_measured_on_each_number_of_nodes(
     cluster: Cluster, tmp_path: Path, script: Path
 ) -> None:
@@ -74,6 +75,7 @@ def test_a_script_without_an_end_is_measured_on_each_number_of_nodes(
     assert plan.returncode == 0, plan.stderr
 
 
+@pytest.mark.promise("straggler detection")
 def test_the_next_start_leaves_a_slow_node_out(
     cluster: Cluster, tmp_path: Path, script: Path
 ) -> None:

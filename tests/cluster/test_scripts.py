@@ -1,6 +1,5 @@
 """The script of every template for every site profile is good bash, and Slurm accepts it."""
 
-import shutil
 import subprocess
 from pathlib import Path
 
@@ -11,7 +10,7 @@ from slurm_scripts import GOLDEN, names, script
 pytestmark = [pytest.mark.system, pytest.mark.needs("slurm")]
 
 
-@pytest.mark.skipif(shutil.which("shellcheck") is None, reason="shellcheck is not installed")
+@pytest.mark.needs("shellcheck")
 def test_shellcheck_finds_nothing() -> None:
     command = ["shellcheck", *GOLDEN.iterdir()]
     done = subprocess.run(command, capture_output=True, text=True, timeout=240, check=False)

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 from disturbances import TRAINING, log_of, wait_for_the_end
+from harness.components import missing
 from slurm_cluster import TIMEOUT, Cluster
 from waiting import wait_until
 
@@ -82,7 +83,7 @@ def test_the_hold_of_a_plain_job_at_that_limit_is_explained(
     cluster: Cluster, tmp_path: Path
 ) -> None:
     if cluster.version < (24, 5):
-        pytest.skip("needs Slurm 24.05 or newer")
+        missing("put Slurm 24.05 or newer first on PATH")
     options = ("--parsable", "--requeue", "--open-mode=append", f"--output={tmp_path}/job.log")
     script = "--wrap=echo training; exec sleep 1000"
     job = cluster.slurm("sbatch", *options, "--signal=B:USR1@1", script).strip()

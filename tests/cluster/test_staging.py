@@ -104,6 +104,7 @@ def mounted(cluster: Cluster, node: str, options: str) -> Iterator[None]:
         cluster.slurm(*inside, "umount", "-l", where)
 
 
+@pytest.mark.promise("data staging")
 def test_copies_are_used_kept_for_a_requeue_and_removed(cluster: Cluster, tmp_path: Path) -> None:
     """And a node whose disk is too small reads the original."""
     data, run = make_data(tmp_path / "data", [5_000_000, 0, 10, 70_000]), tmp_path / "run"

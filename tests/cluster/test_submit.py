@@ -23,6 +23,35 @@ MPI.COMM_WORLD.Barrier()
 sys.exit(int(sys.argv[1]) if len(sys.argv) > 1 else 0)
 """
 
+#: A script for torchrun, which knows nothing of hpc_dl or Slurm.
+DDP = """\
+import socket, torch, torch.distributed as dist
+dist.init_process_group("gloo")
+layer = torch.nn.Linear(1, 1, bias=False, dtype=torch.float64)
+torch.nn.init.ones_(layer.weight)
+model = torch.nn.parallel.DistributedDataParallel(layer)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+for _ in range(10):
+    optimizer.zero_grad()
+    model(torch.tensor([dist.get_rank() + 1.0]).double()).square().sum().backward()
+    optimizer.step()
+print(f"{socket.gethostname()} has the weight {layer.weight.item()};", flush=True)
+dist.destroy_process_group()
+"""
+
+
+@pytest.mark.promise("Your script runs unchanged")
+def test_an_unchanged_ddp_script_trains_on_two_nodes(cluster: Cluster, tmp_path: Path) -> None:
+    (tmp_path / "train.py").write_text(DDP)
+    done = cluster.hpc_dl(tmp_path, "submit", "train.py", "--nodes=2", "--run-dir=run", "--wait")
+    log = log_of(tmp_path / "run")
+    assert done.returncode == 0, done.stderr + log
+    expected = 1.0
+    for _ in range(10):
+        expected -= 0.01 * sum(2 * expected * x**2 for x in (1, 2)) / 2
+    weights = dict(re.findall(r"(h\d+) has the weight (\S+?);", log))
+    assert list(map(float, weights.values())) == pytest.approx([expected] * 2, abs=1e-10), log
+
 
 def test_the_digits_are_learned_on_two_nodes(cluster: Cluster, digits: Path) -> None:
     assert json.loads((digits / "summary.json").read_text())["world_size"] == 4
@@ -113,6 +142,7 @@ def test_a_refusal_of_slurm_is_explained(cluster: Cluster, tmp_path: Path) -> No
     assert "sinfo --summarize" in done.stderr
 
 
+@pytest.mark.promise("node checks")
 def test_a_node_that_is_not_fit_is_left_out(cluster: Cluster, tmp_path: Path) -> None:
     (tmp_path / "hello.py").write_text(HELLO)
     (tmp_path / "fitness.py").write_text(

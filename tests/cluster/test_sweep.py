@@ -36,7 +36,6 @@ def test_a_sweep_trains_with_every_setting_and_compares_them(
     grid = ("--grid", "lr=0.02,0.04", "--grid", "compression=none,topk:ratio=0.1")
     done = cluster.hpc_dl(
         *(tmp_path, "sweep", ROOT / "jobs" / "digits.py", *grid, "--max-parallel", 2),
-        *("--tasks-per-node", 2),
         *("--set", "preflight=false", "--run-dir", "study", "--wait", "--", "--epochs", 1),
     )
     assert done.returncode == 0, done.stderr

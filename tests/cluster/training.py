@@ -29,7 +29,8 @@ class Weights:
 
     def step(self) -> None:
         gradient = np.sin(self.values * (world.rank() + 1))
-        self.values += 0.1 * world.current().group.comm.allreduce(gradient)
+        # Larger steps reach a fixed point, at which a lost step no longer changes the result.
+        self.values += 0.001 * world.current().group.comm.allreduce(gradient)
 
     def state_dict(self) -> dict[str, np.ndarray]:
         return {"values": self.values}

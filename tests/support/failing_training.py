@@ -14,6 +14,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 STEPS, FAULT_STEP = 60, 35
+RATE = 0.1
 ECC = "CUDA error: uncorrectable ECC error encountered"
 WATCHDOG = "  what():  [Rank 1] Process group watchdog thread terminated with exception: " + ECC
 #: An nvidia-smi that demands a reset on the host that a file beside it names.
@@ -38,7 +39,7 @@ def add_nvidia_smi(folder: Path, broken: str = "") -> Path:
 @contextmanager
 def memory_cgroup(megabytes: int) -> Iterator[list[str]]:
     """Create a cgroup below this process's own, and yield the prefix of a command to run in it."""
-    import pytest
+    from harness.components import missing
     from waiting import wait_until
 
     from hpc_dl.core.resources import cgroup_folders
@@ -47,16 +48,26 @@ def memory_cgroup(megabytes: int) -> Iterator[list[str]]:
     try:
         folder.mkdir()
     except OSError as error:
-        pytest.skip(f"cannot create a cgroup: {error}")
+        missing(f"cannot create a cgroup ({error}); run as root, with /sys/fs/cgroup writable")
     try:
         limits = [*folder.glob("memory.max"), *folder.glob("memory.limit_in_bytes")]
         if not limits or len(Path("/proc/swaps").read_text().splitlines()) > 1:
-            pytest.skip("needs the memory controller, and no swap space")
+            missing("enable the memory controller of cgroups, and turn swap off")
         limits[0].write_text(str(megabytes << 20))
         yield ["sh", "-c", 'echo $$ >"$0/cgroup.procs"; exec "$@"', str(folder)]
     finally:
         wait_until(lambda: not (folder / "cgroup.procs").read_text(), 60)
         folder.rmdir()
+
+
+def expected_result() -> str:
+    """Return the last line of an uninterrupted training on two ranks, computed in this process."""
+    import numpy as np
+
+    values = np.linspace(0.0, 1.0, 100)
+    for _ in range(STEPS):
+        values += RATE * (2 * np.sin(values))
+    return f"result {values.sum():.12f}"
 
 
 def main(fault: str) -> None:
@@ -87,7 +98,7 @@ def main(fault: str) -> None:
             elif step == FAULT_STEP and world.rank() == 1 and not marker.exists():
                 marker.touch()
                 fail(fault)
-            values += 0.1 * comm.allreduce(np.sin(values))
+            values += RATE * comm.allreduce(np.sin(values))
             time.sleep(0.05)
             checkpoint.step(step + 1)
     print(f"result {values.sum():.12f}", flush=True)

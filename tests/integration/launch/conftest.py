@@ -1,4 +1,4 @@
-"""Start real launches; skip with a reason where no mpirun is installed."""
+"""Fixtures that start real launches."""
 
 import subprocess
 from collections.abc import Callable, Iterator
@@ -6,18 +6,6 @@ from pathlib import Path
 
 import pytest
 from launches import TIMEOUT, Launch, Outcome, Start, command
-
-from hpc_dl.errors import HpcDlError
-from hpc_dl.launch.mpirun import find_mpirun
-
-
-@pytest.fixture(scope="session", autouse=True)
-def _mpirun() -> None:
-    try:
-        find_mpirun()
-    except HpcDlError as error:
-        pytest.skip(f"no mpirun to launch with: {error}")
-
 
 #: The beginning of every script.
 PREAMBLE = """\

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-import pytest
+from harness.components import missing
 from waiting import wait_until
 
 from hpc_dl.errors import MissingComponentError
@@ -87,12 +87,12 @@ def alive(pid: int) -> bool:
 
 
 def lend_hosts(count: int, rate: str | None) -> Iterator[Hosts]:
-    """Yield hosts for a fixture, or skip its tests with the reason why there are none."""
+    """Yield hosts for a fixture, or report them as a missing component."""
     try:
         with Hosts(count, rate) as hosts:
             yield hosts
     except MissingComponentError as error:
-        pytest.skip(str(error))
+        missing(str(error))
 
 
 def mpirun_with_left_files(folder: Path, taken: int) -> tuple[Path, Path]:
@@ -103,7 +103,7 @@ def mpirun_with_left_files(folder: Path, taken: int) -> tuple[Path, Path]:
     """
     real, starter = find_mpirun(), folder / "mpirun"
     if "Open MPI) 5." not in real.version:
-        pytest.skip(f"these are not the files of {real.version}")
+        missing(f"mpirun is {real.version}; install Open MPI 5 with the extra `mpi`")
     (folder / "starts").touch()
     starter.write_text(
         f"#!/bin/sh\ncd '{folder}'\nexport TMPDIR=$PWD\n"

@@ -122,6 +122,7 @@ assert train(hvd.device(), "run").index == 1 - hvd.local_rank()
     assert contexts == [[1], [0]] or on_accelerator[simulator.DEVICE] == "gpu"
 
 
+@pytest.mark.slow
 def test_more_ranks_than_gpus_is_an_error_whose_remedy_works(tmp_path, on_accelerator):
     body = """
 hvd.init()

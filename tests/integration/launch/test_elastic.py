@@ -74,6 +74,7 @@ def ends(out: str) -> list[tuple[int, ...]]:
     return sorted(tuple(map(int, end)) for end in found)
 
 
+@pytest.mark.promise("elastic training without restarting the surviving ranks")
 def test_lost_ranks_are_replaced(launch_elastic: Launch) -> None:
     """One is killed, and one stopped; the first that is to replace them fails."""
     hook = """

@@ -109,6 +109,7 @@ print("done", flush=True)
     assert ("through the host" in done.err) == (comm == "tcp")
 
 
+@pytest.mark.promise("Under `hvd.elastic.run`, all ranks roll back to the same commit.")
 def test_a_lost_rank_is_replaced_under_elastic_run(launch_on_device: Launch) -> None:
     """A step and its commit wait for the device once, however many buckets there are."""
     script = """
@@ -131,6 +132,7 @@ def train(state):
     while steps_together < 4:
         if (RANK, state.step) == (1, 2):
             os.kill(os.getpid(), signal.SIGKILL)
+        state.begun += 1  # Only a rollback undoes this for the step that fails.
         with simulator.counted() as c:
             optimizer.zero_grad()
             loss_of(net, *data).backward()
@@ -141,7 +143,9 @@ def train(state):
         time.sleep(0.05)
     return c
 
-c = train(hvd.elastic.TorchState(net, optimizer, step=0))
+state = hvd.elastic.TorchState(net, optimizer, step=0, begun=0)
+c = train(state)
+assert hvd.allgather_object(state.begun) == [state.step] * 2
 assert c.syncs == 1 and c.to_host < 100 and c.collectives["allreduce"] > 1, c
 assert equal_on_all_ranks(net)
 with torch.inference_mode():

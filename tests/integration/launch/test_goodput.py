@@ -11,7 +11,7 @@ from hpc_dl.cli import main
 from hpc_dl.health.goodput import find_lost_work
 from hpc_dl.health.ledger import read_ledgers
 
-pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
+pytestmark = [pytest.mark.slow, pytest.mark.needs("mpirun")]
 
 #: Each script saves after steps 4 and 8, and is killed once after step 6.
 COMMON = """
@@ -89,9 +89,7 @@ trainer.train(resume_from_checkpoint=os.path.exists("killed") or None)
 }
 
 
-@pytest.mark.parametrize(
-    "kind", ["ddp", *(pytest.param(kind, marks=pytest.mark.slow) for kind in [*SCRIPTS][1:])]
-)
+@pytest.mark.parametrize("kind", SCRIPTS)
 def test_a_killed_script_repeats_the_steps_after_its_own_checkpoint(
     launch: Launch, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str
 ) -> None:
@@ -119,7 +117,6 @@ def test_a_killed_script_repeats_the_steps_after_its_own_checkpoint(
     assert "node-hours" in CliRunner().invoke(main, ["report"]).output
 
 
-@pytest.mark.slow
 def test_a_compiled_optimizer_is_seen_without_further_graph_breaks(
     launch: Launch, tmp_path: Path
 ) -> None:

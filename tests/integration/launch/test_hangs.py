@@ -1,4 +1,4 @@
-"""Hang diagnosis in real launches. The tests that wait for a hang are slow."""
+"""Hang diagnosis in real launches."""
 
 import json
 import os
@@ -10,16 +10,19 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from launches import TIMEOUT, WAIT_FOR_GO, Launch, Start, gone, lend_hosts, pids_of
+from launches import TIMEOUT, WAIT_FOR_GO, Launch, Outcome, Start, gone, lend_hosts, pids_of
 from waiting import wait_until
 
+from hpc_dl.health.detector import MIN_TIMEOUT
 from hpc_dl.health.records import Hang, append_hang, read_hangs
 from hpc_dl.health.restarts import read_restarts
 from hpc_dl.testing.hosts import Hosts
 
 pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
 
-ENDS = ("--hang-timeout", 10, "--max-restarts", 0)
+ENDS = ("--hang-timeout", MIN_TIMEOUT, "--max-restarts", 0)
+#: For jobs that load a framework, or whose pauses take several samples to recognize as work.
+ENDS_LATER = ("--hang-timeout", 10, "--max-restarts", 0)
 PRINT_MONITOR = """
 import gc
 from hpc_dl.health.probe import Probe
@@ -42,6 +45,21 @@ optimizer = torch.optim.SGD(model.parameters(), 0.01)
 for step, batch in enumerate(torch.utils.data.DataLoader(Samples(), num_workers=1)):
     if not {in_loader} and RANK == 1 and step == 10: fault()
     model(batch).sum().backward(); optimizer.step()
+"""
+#: Rank 1 runs FAULT in the tenth step, at the same line, and no rank loads a framework.
+PLAIN = """
+import ctypes, signal, threading, numpy as np
+def fault():
+    {fault}
+from hpc_dl import world
+from hpc_dl.comm import Op
+from hpc_dl.health import probe
+from hpc_dl.world.collectives import allreduce_now
+world.init_framework()
+for step in range(20):
+    if RANK == 1 and step == 10: fault()
+    allreduce_now(np.ones(8), Op.SUM, 1.0, "gradients", world.global_process_set)
+    probe.progress()
 """
 FAULT_LINE = "a script.py:7"
 FAULTS = {
@@ -89,7 +107,6 @@ def test_stacks_on_demand(start: Start) -> None:
     assert job.wait(TIMEOUT) == 0
 
 
-@pytest.mark.slow
 def test_steps_and_batches_are_counted_and_torch_waits_longer(launch: Launch) -> None:
     check = """
 from hpc_dl.health import probe
@@ -105,32 +122,45 @@ def test_the_monitor_can_be_turned_off(launch: Launch) -> None:
     assert launch(text, ranks=1, options=("--env", "HPC_DL_MONITOR=0")).code == 0
 
 
-@pytest.mark.slow
 def test_stacks_of_a_directory_without_a_job(tmp_path: Path) -> None:
     done = stacks(tmp_path)
     assert done.returncode == 2
     assert "no monitored job is running" in done.stderr
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("kind", FAULTS)
-def test_a_hang_is_diagnosed_and_ended(launch: Launch, kind: str) -> None:
-    fault, remark = FAULTS[kind]
-    done = launch(DDP.format(fault=fault, in_loader=kind == "loader"), options=ENDS)
+def check_diagnosis(done: Outcome, remark: str, call: str) -> None:
+    """Check that rank 1 and its line were blamed, in the output and in the run directory."""
     assert done.code == 70, done.err
-    line = (
-        rf"hpc-dl: rank 1 on \S+ has been at {FAULT_LINE} for \d+ s{remark}; 1 rank waits in all_"
-    )
+    line = rf"hpc-dl: rank 1 on \S+ has been at {FAULT_LINE} for \d+ s{remark}; 1 rank waits in "
+    line += call
     assert re.search(line, done.err), done.err
     (run,) = Path("runs").iterdir()
     assert [(hang.state, hang.ranks) for hang in read_hangs(run)] == [("ended", (1,))]
     assert "line 7, in fault" in stacks(run).stdout
 
 
+@pytest.mark.promise(
+    "Hangs are diagnosed",
+    "names the rank and the line at which a job hangs",
+    "A hang in an unchanged DDP script is traced to its rank and line",
+)
+@pytest.mark.parametrize("kind", ["poll", "loader"])
+def test_a_hang_in_an_unchanged_ddp_script_is_diagnosed(launch: Launch, kind: str) -> None:
+    fault, remark = FAULTS[kind]
+    done = launch(DDP.format(fault=fault, in_loader=kind == "loader"), options=ENDS_LATER)
+    check_diagnosis(done, remark, "all_")
+
+
+@pytest.mark.parametrize("kind", ["file", "gil", "stopped"])
+def test_a_hang_is_diagnosed_and_ended(launch: Launch, kind: str) -> None:
+    fault, remark = FAULTS[kind]
+    check_diagnosis(launch(PLAIN.format(fault=fault), options=ENDS), remark, "allreduce")
+
+
 @pytest.mark.slow
 def test_ranks_that_poll_in_the_hpc_dl_backend_are_waiting(launch: Launch) -> None:
     text = DDP.format(fault="time.sleep(1000)", in_loader=False)
-    done = launch(text, options=(*ENDS, "--ddp-backend", "hpc_dl"))
+    done = launch(text, options=(*ENDS_LATER, "--ddp-backend", "hpc_dl"))
     assert re.search(rf"rank 1 on \S+ has been at {FAULT_LINE} .*; 1 rank waits in", done.err)
 
 
@@ -140,23 +170,24 @@ DROP_CAPABILITY = "import ctypes; ctypes.CDLL(None).prctl(24, 19, 0, 0, 0)"
 HIDE = "import ctypes; ctypes.CDLL(None).prctl(4, 0, 0, 0, 0)"
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("kind", ["poll", "gil", "loader"])
+@pytest.mark.parametrize("kind", ["poll", "gil", pytest.param("loader", marks=pytest.mark.slow)])
 def test_without_ptrace_the_stacks_are_taken_in_process(launch: Launch, kind: str) -> None:
-    text = HIDE + DDP.format(fault=FAULTS[kind][0], in_loader=kind == "loader")
-    done = launch(text, options=ENDS, change=DROP_CAPABILITY)
+    script, options = (DDP, ENDS_LATER) if kind == "loader" else (PLAIN, ENDS)
+    text = HIDE + script.format(fault=FAULTS[kind][0], in_loader=True)
+    done = launch(text, options=options, change=DROP_CAPABILITY)
     assert done.code == 70, done.err
     line = rf"rank 1 on .* at {FAULT_LINE} .*\(in-process stacks, because ptrace is forbidden\)"
     assert re.search(line, done.err), done.err
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP])
+@pytest.mark.parametrize(
+    "number", [signal.SIGKILL, pytest.param(signal.SIGSTOP, marks=pytest.mark.slow)]
+)
 def test_a_failed_monitor_does_not_end_the_job(start: Start, number: int) -> None:
     wait = (
         "from hpc_dl.health import probe\nwhile probe.is_active: probe.progress(); time.sleep(.1)"
     )
-    job = start(PRINT_MONITOR + wait + "\ntime.sleep(12)", options=ENDS)
+    job = start(PRINT_MONITOR + wait + f"\ntime.sleep({MIN_TIMEOUT + 2})", options=ENDS)
     monitor, _ = pids_of(job)
     os.kill(monitor, number)
     _, errors = job.communicate(timeout=TIMEOUT)
@@ -175,6 +206,13 @@ def locked_for(seconds):
 """
 
 
+def test_work_that_outlasts_the_timeout_is_not_a_hang(launch: Launch) -> None:
+    work = "for _ in range(16): sum(range(2_000_000)); time.sleep(0.5)"
+    done = launch(PLAIN.format(fault=work), options=ENDS)
+    assert done.code == 0, done.err
+    assert "has been at" not in done.err
+
+
 @pytest.mark.slow
 def test_long_work_on_one_rank_is_not_a_hang(launch: Launch) -> None:
     work = """\
@@ -183,18 +221,17 @@ for _ in range(24): sum(range(200_000)); time.sleep(0.5)
     with open("weights", "wb", 0) as file:
         for _ in range(24): file.write(bytes(9999)); threading.Event().wait(0.5)
     os.system(f"{sys.executable} -Sc 'import time\\nwhile time.time() < {time.time() + 12}: 0'")"""
-    done = launch(SPIN_LOCK + DDP.format(fault=work, in_loader=False), options=ENDS)
+    done = launch(SPIN_LOCK + DDP.format(fault=work, in_loader=False), options=ENDS_LATER)
     assert (done.code, done.err) == (0, "")
 
 
 @pytest.mark.slow
 def test_a_loader_worker_that_computes_in_place_is_not_a_hang(launch: Launch) -> None:
     work = "end = time.time() + 16\n    while time.time() < end: pass"
-    done = launch(DDP.format(fault=work, in_loader=True), options=ENDS)
+    done = launch(DDP.format(fault=work, in_loader=True), options=ENDS_LATER)
     assert (done.code, done.err) == (0, "")
 
 
-@pytest.mark.slow
 def test_a_hang_is_recorded_in_the_run_directory_that_the_script_has_chosen(launch: Launch) -> None:
     append_hang(Path("own"), Hang("of an earlier launch", state="ended"))
     text = """
@@ -209,9 +246,9 @@ time.sleep(4 if "HPC_DL_STARTED_BEFORE" in os.environ else 1000)"""
     assert [(one.cause, one.action) for one in read_restarts(Path("own"))] == [("hang", "restart")]
 
 
-@pytest.mark.slow
+@pytest.mark.promise("Otherwise it keeps waiting.")
 def test_a_diagnosis_is_withdrawn(start: Start) -> None:
-    text = DDP.format(fault=WAIT_FOR_GO, in_loader=False)
+    text = PLAIN.format(fault=WAIT_FOR_GO)
     job = start(text, options=("--run-dir", "r"))
     assert wait_until(lambda: read_hangs(Path("r")), TIMEOUT)
     assert re.match(rf"rank 1 on \S+ has been at {FAULT_LINE}", stacks("r").stdout)
@@ -220,7 +257,7 @@ def test_a_diagnosis_is_withdrawn(start: Start) -> None:
     assert [hang.state for hang in read_hangs(Path("r"))] == ["resumed"]
 
 
-@pytest.mark.slow
+@pytest.mark.promise("or to a dead link")
 def test_a_link_between_two_reachable_hosts_is_named(launch: Launch, three: Hosts) -> None:
     # Packets between h2 and h3 go to a hardware address that does not exist.
     cut = f"ip neigh replace {three.address(2)} lladdr 02:00:00:00:00:01 dev eth0"
@@ -228,7 +265,7 @@ def test_a_link_between_two_reachable_hosts_is_named(launch: Launch, three: Host
     place = given.index("--host")
     options = [f"--mpirun-arg={word}" for word in given[:place] + given[place + 2 :]]
     text = DDP.format(fault=f"os.system({json.dumps(cut)})", in_loader=False)
-    done = launch(text, ranks=3, options=(*ENDS, "--hosts", "h1,h2,h3", *options))
+    done = launch(text, ranks=3, options=(*ENDS_LATER, "--hosts", "h1,h2,h3", *options))
     assert done.code == 70, done.err
     assert "the link between h2 and h3 has been down" in done.err
 
@@ -276,6 +313,6 @@ Trainer(Model(), options, train_dataset=data).train()
 def test_unchanged_scripts_of_other_kinds(launch: Launch, name: str) -> None:
     if name != "fsdp":
         pytest.importorskip(name)
-    done = launch(FRAMEWORKS[name], options=ENDS)
+    done = launch(FRAMEWORKS[name], options=ENDS_LATER)
     assert done.code == 70, done.err
     assert re.search(r"rank 1 on \S+ has been at a script.py:12 .*; 1 rank waits in", done.err)

@@ -67,6 +67,8 @@ def test_a_lost_rank_ends_the_job_without_mpirun(
 
 
 @pytest.mark.parametrize(("ranks", "mpi"), [(1, True), (2, False), (3, True)])
+@pytest.mark.core
+@pytest.mark.promise("No orphaned ranks.")
 def test_a_rank_that_raises_ends_the_job(launch: Launch, ranks: int, mpi: bool) -> None:
     failing = ranks - 1
     done = launch(
@@ -104,6 +106,7 @@ def test_ranks_that_fail_alike_show_one_traceback(launch: Launch) -> None:
 
 
 @pytest.mark.parametrize(("leave", "status"), [("sys.exit", 3), ("os._exit", 255)])
+@pytest.mark.core
 def test_the_exit_code_is_that_of_the_failed_rank(launch: Launch, status: int, leave: str) -> None:
     done = launch(f"if RANK == 1: {leave}({status})\n{WAIT_FOR_EVER}", change=WAIT_FOR_MPIRUN)
     assert done.code == status, done.err
@@ -179,7 +182,9 @@ def test_a_rank_that_ignores_sigterm_is_killed(launch: Launch) -> None:
 
 
 @pytest.mark.parametrize(
-    "before", ["", "os.dup2(os.open(os.devnull, os.O_WRONLY), 2)"], ids=["", "stderr redirected"]
+    "before",
+    ["", pytest.param("os.dup2(os.open(os.devnull, os.O_WRONLY), 2)", marks=pytest.mark.slow)],
+    ids=["", "stderr redirected"],
 )
 def test_a_time_limit_shows_where_each_rank_stood(before: str, launch: Launch) -> None:
     stuck = f"{before}\ndef stuck(): ready(); {WAIT_FOR_EVER}\nstuck()"

@@ -19,6 +19,7 @@ SIZES = (1, 2, 3)
 
 
 @pytest.mark.parametrize("ranks", SIZES)
+@pytest.mark.core
 def test_every_rank_runs_the_script_with_its_arguments(launch: Launch, ranks: int) -> None:
     done = launch("print(sys.argv[1:], __name__)", "--lr=0.1", "two words", ranks=ranks)
     assert done.code == 0, done.err
@@ -39,6 +40,7 @@ def test_lines_stay_whole_and_in_order(launch: Launch) -> None:
         assert mine == [f"{i} {'x' * (i % 500)} {rank}" for i in range(count)]
 
 
+@pytest.mark.core
 def test_streams_are_kept_apart(launch: Launch) -> None:
     done = launch("print('to out'); print('to err', file=sys.stderr)")
     assert sorted(done.out.splitlines()) == ["[0] to out", "[1] to out"]

@@ -23,6 +23,7 @@ pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+@pytest.mark.core
 def test_a_signal_to_the_launcher_ends_every_rank(start: Start, number: signal.Signals) -> None:
     job = start(f"print(os.getpid(), flush=True); {WAIT_FOR_EVER}")
     pids = pids_of(job)
@@ -34,6 +35,7 @@ def test_a_signal_to_the_launcher_ends_every_rank(start: Start, number: signal.S
     assert gone(pids)
 
 
+@pytest.mark.core
 def test_ranks_may_finish_on_sigterm(start: Start) -> None:
     job = start(
         "import signal\n"

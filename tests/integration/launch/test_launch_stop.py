@@ -41,6 +41,7 @@ def train(signalled=None):
 @pytest.mark.parametrize(
     "number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2]
 )
+@pytest.mark.core
 def test_a_signal_to_the_launcher_saves_everywhere(start: Start, number: signal.Signals) -> None:
     job = start(f"{TRAIN}\ntrain()")
     pids = pids_of(job)

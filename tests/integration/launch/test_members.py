@@ -9,18 +9,16 @@ pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
 
 #: Joins the job and takes a few steps; each test adds what follows.
 TRAIN = """
-import signal, torch
-import hpc_dl.torch as hvd
-hvd.init()
-net = torch.nn.Linear(8, 1)
-optimizer = hvd.DistributedOptimizer(
-    torch.optim.SGD(net.parameters(), lr=0.1), net.named_parameters(), strategy="parameter_server"
-)
+import signal
+from hpc_dl import world
+from hpc_dl.testing.strategies import LeastSquares, begin
+world.init_framework()
+model = LeastSquares()
+runner = begin("parameter_server", world.current().comm, model, "none", "served")
 def steps(count):
-    for _ in range(count):
-        optimizer.zero_grad()
-        net(torch.ones(4, 8)).square().mean().backward()
-        optimizer.step()
+    for step in range(count):
+        model.compute_gradient(step, RANK)
+        runner.step(1.0)
 steps(3)
 """
 
@@ -36,7 +34,7 @@ def launch_with_server(launch: Launch) -> Launch:
 
 def test_an_error_on_one_rank_ends_the_job_with_its_traceback(launch_with_server: Launch) -> None:
     done = launch_with_server(
-        TRAIN + "if hvd.rank() == 1: raise ValueError('no such layer')\nsteps(1000000)"
+        TRAIN + "if world.rank() == 1: raise ValueError('no such layer')\nsteps(1000000)"
     )
     assert done.code == 1
     assert "rank 1 failed with exit code 1: ValueError: no such layer" in done.err
@@ -49,7 +47,7 @@ def test_a_job_that_has_lost_all_ranks_has_failed(launch_with_server: Launch) ->
 
 
 def test_a_rank_that_exits_without_leaving_is_lost(launch_with_server: Launch) -> None:
-    end = "if hvd.rank() == 0: os._exit(0)\noptimizer.finish()\nprint('left', hvd.size())"
+    end = "if world.rank() == 0: os._exit(0)\nrunner.finish()\nprint('left', world.size())"
     done = launch_with_server(TRAIN + end)
     assert done.code == 0, done.err
     assert "[1] left 1" in done.out

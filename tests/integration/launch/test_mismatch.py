@@ -21,6 +21,7 @@ for step in range(3):
 """
 
 
+@pytest.mark.promise("No silent mismatch.")
 def test_a_rank_without_backward_before_another_collective(launch):
     outcome = launch(SCRIPT)
     assert outcome.code != 0
@@ -51,6 +52,7 @@ for step in range(3 if rank() else 4):
     [("mpi", True), ("mpi:node_size=1", False)],
     ids=["one node", "several, in a process set"],
 )
+@pytest.mark.promise("So does a rank that exits while others wait for it")
 def test_a_rank_that_ends_while_another_waits(launch, comm, early):
     outcome = launch(LEAVES.format(comm=comm, early=early))
     assert outcome.code == 1

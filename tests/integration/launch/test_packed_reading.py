@@ -126,6 +126,7 @@ def test_killed_at_50_moments_and_resumed_on_other_ranks(write: Callable[[str], 
 
 @pytest.mark.timeout(600)
 @pytest.mark.usefixtures("packed")
+@pytest.mark.promise("In an elastic job, no step is lost or counted twice")
 def test_nodes_keep_to_their_shards_when_a_rank_is_lost_and_replaced(launch: Launch) -> None:
     script = """
 os.environ["SLURMD_NODENAME"] = f"node{RANK // 2}"

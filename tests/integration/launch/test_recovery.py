@@ -111,20 +111,18 @@ def test_restarts_are_bounded(
     assert [action for _, action in actions()] == expected
 
 
-@pytest.mark.slow
-def test_a_hung_job_resumes_from_its_checkpoint(tmp_path: Path) -> None:
-    done = run("-n", 2, "--hang-timeout", 10, TRAINING, "hang")
+@pytest.mark.promise("A hung job is restarted")
+def test_a_hung_job_resumes_from_its_checkpoint() -> None:
+    done = run("-n", 2, "--hang-timeout", 5, TRAINING, "hang")
     assert done.code == 0, done.err
     assert re.findall(r"\[0\].* begins at step (\d+)", done.out) == ["0", "30"]
     (entry,) = read_restarts(RUN)
     assert (entry.cause, entry.action, entry.rank) == ("hang", "restart", 1)
-    os.chdir(tmp_path)
-    assert re.findall("result .*", run("-n", 2, TRAINING, "none").out)[0] in done.out
+    assert done.out.count(failing_training.expected_result()) == 2
 
 
-@pytest.mark.slow
 def test_an_elastic_job_evicts_a_hung_rank() -> None:
-    done = run("-n", 2, "--elastic", "1:2", "--hang-timeout", 10, TRAINING, "hang")
+    done = run("-n", 2, "--elastic", "1:2", "--hang-timeout", 5, TRAINING, "hang")
     assert done.code == 0, done.err
     assert "rank 1 is lost: it hung, and was evicted" in done.err
     assert len(re.findall(r"\[0\].* begins at step", done.out)) == 1

@@ -1,4 +1,4 @@
-"""The simulated accelerator in processes that a test starts, and the scripts for real GPUs."""
+"""The simulated accelerator in processes that a test starts, and the benchmark for real GPUs."""
 
 import os
 import subprocess
@@ -77,13 +77,6 @@ def test_a_process_reports_its_counts_and_fails_after_a_race(tmp_path, on_accele
     assert [step.syncs for step in report.steps] == [1, 2]
     assert report.total.to_host == 12
     assert report.contexts == [0, 2]
-
-
-def test_without_a_gpu_its_tests_name_the_remedy() -> None:
-    done = python(ROOT / "tools" / "run_on_gpus.py", CUDA_VISIBLE_DEVICES="", ZE_AFFINITY_MASK="")
-    assert done.returncode == 1
-    assert "sees no GPU" in done.stderr
-    assert "make test-device" in done.stderr
 
 
 @pytest.mark.slow

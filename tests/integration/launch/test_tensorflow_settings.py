@@ -5,8 +5,6 @@ from pathlib import Path
 import pytest
 from launches import Launch
 
-from hpc_dl.comm.choice import installed_horovod
-
 pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
 
 SCRIPT = """
@@ -32,11 +30,14 @@ for busy in (0, 1):
 """
 
 
-@pytest.mark.parametrize("comm", ["horovod", pytest.param("mpi", marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    "comm",
+    [
+        pytest.param("horovod", marks=pytest.mark.needs("horovod")),
+        pytest.param("mpi", marks=pytest.mark.slow),
+    ],
+)
 def test_a_graph_runs_with_one_thread(launch: Launch, comm: str, tmp_path: Path) -> None:
-    horovod = installed_horovod()
-    if comm == "horovod" and (horovod is None or "tensorflow" not in horovod.frameworks):
-        pytest.skip("Horovod is not built for TensorFlow here")
     # For a timeline and for process sets, `init` itself runs collectives.
     timeline = ("--env", f"HOROVOD_TIMELINE={tmp_path / 'timeline.json'}")
     outcome = launch(SCRIPT, comm, options=timeline)

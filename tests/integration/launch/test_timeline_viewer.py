@@ -11,9 +11,10 @@ from typing import Any
 
 import pytest
 from browser import Page, chromium
+from harness.components import missing
 from launches import Launch
 
-pytestmark = [pytest.mark.slow, pytest.mark.needs("mpirun")]
+pytestmark = [pytest.mark.slow, pytest.mark.needs("mpirun", "chromium")]
 
 STEPS = 5
 #: Has several buckets, which another thread sends during backward. Rank 1 is late.
@@ -56,7 +57,7 @@ def viewer(tmp_path: Path) -> Path:
     """Write a page that has the viewer."""
     found = sorted(Path("/usr/share").glob("go-*/src/**/static/trace_viewer_full.html"))
     if not found:
-        pytest.skip("no trace viewer here; on Debian: apt-get install chromium golang-src")
+        missing("no trace viewer here; on Debian: apt-get install chromium golang-src")
     needed = found[-1].with_name("webcomponents.min.js").as_uri()
     page = tmp_path / "viewer.html"
     start = f'<!DOCTYPE html><meta charset="utf-8"><script src="{needed}"></script>'

@@ -4,13 +4,11 @@ import os
 import re
 import subprocess
 import sys
-from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
 from launches import TIMEOUT
 
-from hpc_dl.comm.choice import installed_horovod
 from hpc_dl.core.framework_variables import NETWORK_VARIABLES
 from hpc_dl.core.launcher_env import LAUNCHER_VARIABLES
 
@@ -55,7 +53,7 @@ def test_ranks_of_torchrun_train_together(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(find_spec("accelerate") is None, reason="accelerate is not installed")
+@pytest.mark.needs("accelerate")
 def test_ranks_of_accelerate_train_together(tmp_path: Path) -> None:
     # Port 0 is any that is free; in HF_HOME it would find the user's own configuration.
     options = ("--num_processes=2", "--multi_gpu", "--main_process_port=0")
@@ -65,10 +63,7 @@ def test_ranks_of_accelerate_train_together(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(
-    "torch" not in getattr(installed_horovod(), "frameworks", ()),
-    reason="Horovod is not built for torch; run `hpc-dl horovod build`",
-)
+@pytest.mark.needs("horovod")
 def test_ranks_of_horovodrun_train_together(tmp_path: Path) -> None:
     """Without --gloo it calls mpirun with options that Open MPI 5 may refuse."""
     options = ("-np", "2", "--gloo", "--disable-cache", "--start-timeout", str(int(TIMEOUT)))
