@@ -5,14 +5,16 @@ from pathlib import Path
 
 import pytest
 from slurm_cluster import Cluster
-from slurm_scripts import GOLDEN, names, script
+from slurm_scripts import names, script
 
 pytestmark = [pytest.mark.system, pytest.mark.needs("slurm")]
 
 
 @pytest.mark.needs("shellcheck")
-def test_shellcheck_finds_nothing() -> None:
-    command = ["shellcheck", *GOLDEN.iterdir()]
+def test_shellcheck_finds_nothing(tmp_path: Path) -> None:
+    for template, site in names():
+        (tmp_path / f"{template}-{site}").write_text(script(template, site))
+    command = ["shellcheck", *tmp_path.iterdir()]
     done = subprocess.run(command, capture_output=True, text=True, timeout=240, check=False)
     assert (done.returncode, done.stdout) == (0, "")
 

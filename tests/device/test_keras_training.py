@@ -72,6 +72,7 @@ def plain(count_two_steps):
     return count_two_steps(compiled(keras.optimizers.SGD(0.05)))
 
 
+@pytest.mark.promise("also selects each rank's GPU")
 def test_init_puts_variables_on_the_device_of_the_rank(device):
     assert hvd.device() == str(device)
     assert device.index == hvd.local_rank() % torch.accelerator.device_count()
@@ -104,6 +105,7 @@ def test_a_step_synchronizes_no_more_than_plain_keras(options, count_two_steps, 
     assert equal_on_all_ranks(net.get_weights())
 
 
+@pytest.mark.promise("including Keras on PyTorch")
 @pytest.mark.parametrize(
     ("shard", "policy"),
     [

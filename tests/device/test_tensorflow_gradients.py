@@ -134,6 +134,7 @@ def test_many_gradients_are_handed_over_as_one_tensor(exported):
     assert python_calls(step.get_concrete_function().graph) == [1]
 
 
+@pytest.mark.promise("TensorFlow's GPU code is tested only with CPU memory")
 @pytest.mark.parametrize("jit_compile", [False, True], ids=["graph", "xla"])
 def test_fit_trains_like_one_process_and_exports_each_chunk_once(jit_compile, exported, caplog):
     steps, ranks = 3, hvd.size()

@@ -117,6 +117,7 @@ class Branches(nn.Module):
         return y + z
 
 
+@pytest.mark.promise("The GPU code for PyTorch")
 @pytest.mark.parametrize("bucket_bytes", [256, 8000, 1 << 20])
 def test_gradients_of_several_streams_share_buckets_without_a_race(
     bucket_bytes, device, monkeypatch

@@ -32,6 +32,7 @@ def assert_reported(planted: bool, text: str) -> None:
 planted = pytest.mark.parametrize("planted", [True, False])
 
 
+@pytest.mark.promise("a simulated accelerator that detects stream races")
 @simulated
 @planted
 def test_a_stream_must_wait_for_its_input(device, planted) -> None:

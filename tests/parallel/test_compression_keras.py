@@ -505,6 +505,7 @@ def test_the_callback_of_metrics_reports_the_loss_of_each_batch_to_the_guard():
     np.testing.assert_allclose(reported, losses_of(net, batches) * 2, rtol=1e-3)
 
 
+@pytest.mark.promise("when layers are frozen")
 @pytest.mark.filterwarnings("ignore:Gradients do not exist for variables")
 @pytest.mark.parametrize("spec", ["onebit", "powersgd:rank=2"])
 def test_residuals_are_sent_once_while_the_set_of_variables_changes(spec):

@@ -100,6 +100,7 @@ def averaged(net, step: int) -> list[torch.Tensor]:
     return list(torch.autograd.grad(loss, list(net.parameters())))
 
 
+@pytest.mark.promise("Replicas stay identical")
 @pytest.mark.parametrize("spec", SPECS)
 def test_replicas_stay_equal_and_learn(spec):
     net = network()
@@ -206,6 +207,7 @@ def test_gradients_that_are_not_finite_are_so_on_all_ranks_and_then_forgotten(de
     assert all(torch.isfinite(p.grad).all() for p in net.parameters())
 
 
+@pytest.mark.promise("A run resumes bit for bit")
 @pytest.mark.parametrize("spec", ["onebit", "topk:ratio=0.05", "powersgd:rank=2", "dgc:ratio=0.1"])
 def test_a_resumed_run_ends_with_the_same_bits(spec, device):
     through, halves = network(device), network(device)
@@ -299,6 +301,7 @@ def test_a_state_with_a_choice_that_only_one_rank_has_is_an_error_everywhere(mon
         take(later, resumed, [3])
 
 
+@pytest.mark.promise("switches compressors")
 def test_residuals_are_kept_when_auto_changes_its_choice(monkeypatch, device):
     """With a learning rate of 0 gradients do not change, and their sum is known."""
     specs = ["onebit", "powersgd:rank=2", "topk:ratio=0.05", "none"]
@@ -456,6 +459,7 @@ def test_a_state_that_is_loaded_within_a_step_ends_the_step(broadcast, monkeypat
     assert equal_on_all_ranks(net)
 
 
+@pytest.mark.promise("otherwise all ranks raise `MismatchError`")
 @pytest.mark.parametrize("spec", ["onebit:warmup=3", "randomk:ratio=0.1"])
 def test_a_state_that_only_one_rank_has_is_an_error_everywhere(spec):
     if hvd.size() == 1 or current().comm.negotiates:

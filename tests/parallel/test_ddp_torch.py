@@ -115,6 +115,7 @@ def assert_nothing_is_lost(model, state, steps, without=None) -> None:
     assert equal_on_all_ranks(net)
 
 
+@pytest.mark.promise("With float32 error feedback, nothing is lost")
 @pytest.mark.parametrize(
     ("mode", "compression"),
     [*zip(["usual"] * 5, ["none", *SPECS], strict=True), *zip([*MODES][1:], SPECS, strict=False)],

@@ -56,6 +56,7 @@ def _double():
         yield
 
 
+@pytest.mark.promise("Equivalence.")
 @pytest.mark.usefixtures("_double")
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_n_ranks_train_like_one_with_n_times_the_batch(name, rows):

@@ -55,6 +55,7 @@ def _check(reducer: Reducer, ranks: list[int], size: int, step: int) -> None:
         np.testing.assert_allclose(view, total / size, 2e-6, 2e-6)
 
 
+@pytest.mark.promise("An all-reduce gives every rank the same bytes")
 @pytest.mark.parametrize("layout", [LAYOUT, plan([Parameter("p0", (9,), F32)], 1 << 20)])
 def test_steps(comm: Communicator, layout: BucketLayout) -> None:
     reducer = Reducer(comm, layout)

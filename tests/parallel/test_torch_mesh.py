@@ -101,6 +101,7 @@ def test_the_mesh_keeps_its_six_fields():
     assert (mesh.data_rank, mesh.shard_rank, mesh.replica_size) == (hvd.rank(), hvd.rank(), 1)
 
 
+@pytest.mark.promise("FSDP, and tensor")
 def test_each_layout_continues_the_training_of_another(tmp_path, device):
     folder, alone = hvd.broadcast_object(tmp_path), Net()
     plain = sgd(alone)

@@ -69,6 +69,7 @@ def shard(step: int, rows: int, dtype=torch.float64):
     return x[hvd.rank() :: hvd.size()], y[hvd.rank() :: hvd.size()]
 
 
+@pytest.mark.promise("Equivalence.")
 @pytest.mark.parametrize("dtype", [torch.float64, torch.float32])
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_n_ranks_train_like_one_with_n_times_the_batch(name, dtype, rows):
@@ -410,6 +411,7 @@ def test_different_names_on_ranks_name_both():
         hvd.DistributedOptimizer(torch.optim.SGD(net.parameters(), lr=1), named)
 
 
+@pytest.mark.promise("Identical replicas.")
 def test_diverged_replicas_are_found_and_named():
     if hvd.size() == 1:
         pytest.skip("one replica cannot diverge")

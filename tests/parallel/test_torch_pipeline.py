@@ -114,6 +114,7 @@ def train_divided(steps, rows, device, make=Model, reduction=None, **options):
 SCHEDULES = [("1f1b", 1), ("gpipe", 1), ("interleaved", 2), ("zero-bubble", 1), ("zbv", 2)]
 
 
+@pytest.mark.promise("pipeline parallelism")
 @pytest.mark.parametrize(("schedule", "per_rank"), SCHEDULES)
 def test_stages_train_like_one_process(schedule, per_rank, device):
     size = hvd.size()

@@ -52,6 +52,7 @@ def train(strategy, steps=STEPS, optimizer="sgd", compression="none", device="cp
     return net
 
 
+@pytest.mark.promise("After `optimizer.finish()`, all ranks have identical weights")
 @pytest.mark.parametrize("compression", ["none", "int8"])
 @pytest.mark.parametrize("name", names())
 def test_ranks_end_with_equal_weights_after_different_numbers_of_steps(name, compression, device):
@@ -65,6 +66,7 @@ def test_ranks_end_with_equal_weights_after_different_numbers_of_steps(name, com
     assert furthest(net, model(torch.float64)) > 0
 
 
+@pytest.mark.promise("match all-reduce up to rounding")
 @pytest.mark.parametrize(
     ("spec", "optimizer"),
     [

@@ -26,6 +26,7 @@ def rows_of(rank: int) -> slice:
     return slice(start, start + rank + 2)
 
 
+@pytest.mark.promise("`SyncBatchNorm` in place of batch normalization")
 @pytest.mark.parametrize("momentum", [0.1, None])
 @pytest.mark.parametrize("shape", [(3,), (3, 5), (3, 4, 2)])
 def test_like_batch_norm_over_all_samples(shape, momentum, device):
