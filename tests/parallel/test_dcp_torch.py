@@ -18,8 +18,7 @@ from hpc_dl.cli import main
 
 pytestmark = [
     pytest.mark.ranks(2),
-    pytest.mark.ranks(3, suite="system"),
-    pytest.mark.ranks(1, suite="slow"),
+    pytest.mark.ranks(1, 3, suite="slow"),
     pytest.mark.ranks(1, 2, 3, comm="horovod", suite="slow"),
 ]
 

@@ -22,8 +22,7 @@ from hpc_dl.errors import OptionError, ReplicaDivergenceError
 
 pytestmark = [
     pytest.mark.ranks(2),
-    pytest.mark.ranks(3, suite="system"),
-    pytest.mark.ranks(1, suite="slow"),
+    pytest.mark.ranks(1, 3, suite="slow"),
     pytest.mark.ranks(1, 2, 3, comm="horovod", suite="slow"),
     pytest.mark.ranks(2, device="sim", suite="system"),
     pytest.mark.ranks(2, device=("mock", "gpu"), suite="slow"),

@@ -20,6 +20,7 @@ from hpc_dl.tensorflow import host
 pytestmark = [
     pytest.mark.ranks(2, backend="tensorflow"),
     pytest.mark.ranks(1, 3, backend="tensorflow", suite="slow"),
+    pytest.mark.ranks(2, comm="horovod", backend="tensorflow", suite="system"),
     pytest.mark.ranks(1, 2, 3, comm="horovod", backend="tensorflow", suite="slow"),
     pytest.mark.ranks(2, backend="tensorflow", device="gpu"),
 ]
