@@ -73,7 +73,7 @@ help:
 	@touch $@
 
 .venv/stamp-test: .venv/stamp-python $(RECIPE)
-	$(PIP) -e '.[torch,tensorflow-cpu,mpi,jobs]' hypothesis pytest pytest-timeout safetensors
+	$(PIP) -e '.[torch,tensorflow-cpu,mpi,jobs,kernels]' hypothesis pytest pytest-timeout safetensors
 	@$(COMPILE)
 	@touch $@ .venv/stamp-demo
 

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 from disturbances import TRAINING, first_steps, log_of, nodes_of_short_jobs
+from harness.components import missing
 from slurm_cluster import TIMEOUT, Cluster
 from waiting import wait_until
 
@@ -34,10 +35,11 @@ else:
 """
 
 
-@pytest.mark.skipif(not {0, 1} <= os.sched_getaffinity(0), reason="needs the cores 0 and 1")
 def test_ranks_and_their_replacements_get_the_cores_of_their_slots(
     cluster: Cluster, tmp_path: Path
 ) -> None:
+    if not {0, 1} <= os.sched_getaffinity(0):
+        missing("run the tests with access to the cores 0 and 1")
     (tmp_path / "binding.py").write_text(BINDING)
     options = ("--partition=bound", "--nodes=1", "--tasks-per-node=2", "--cpus-per-task=1")
     options += ("--set=spare_nodes=0", "--set=preflight=false", "--run-dir=run", "--wait")

@@ -4,6 +4,7 @@ import os
 import signal
 import time
 from collections import Counter, defaultdict
+from contextlib import ExitStack
 
 import pytest
 
@@ -29,11 +30,8 @@ class Controller:
         self._record = Record(config.rootpath, sessions, path)
         self._sees_every_case = selection == Selection("all") and not any(filters)
         self._last_failed = config.cache.get("cache/lastfailed", {}) if filters[-1] else {}
-        self._waiting = [
-            each
-            for each in sessions
-            if not self._record.is_finished(each) and (self._only(each) or not self._last_failed)
-        ]
+        sessions = [each for each in sessions if self._only(each)] or sessions
+        self._waiting = [each for each in sessions if not self._record.is_finished(each)]
         self._running: list[Process] = []
         self._restarts: Counter[int] = Counter()
         #: Results are shown file by file, so that those of concurrent sessions do not mix.
@@ -42,6 +40,8 @@ class Controller:
 
     def _only(self, session: Session) -> list[str]:
         """Return the tests of a session that ``--last-failed`` selects."""
+        if session.label(session.nodeid(self._config)) in self._last_failed:
+            return [str(file.relative_to(self._config.rootpath)) for file in session.files]
         names = (name.removesuffix(session.label("")) for name in self._last_failed)
         return [
             name
@@ -67,11 +67,11 @@ class Controller:
                     self._poll(process)
                 time.sleep(0.1)
         finally:
-            for process in self._running:
-                process.interrupt()
-            for process in self._running:
-                process.close()
-                self._show(process.session)
+            with ExitStack() as stack:
+                for process in self._running:
+                    process.interrupt()
+                    stack.callback(self._show, process.session)
+                    stack.callback(process.close)
             session.testscollected = self._count
         if session.shouldfail:
             raise session.Failed(session.shouldfail)
@@ -120,12 +120,13 @@ class Controller:
         session = process.session
         for result in process.poll():
             # Every rank, and every restart, reports a file that cannot be collected.
-            if not self._record.has(session, result[0].nodeid):
+            known = self._record.outcome(session, result[0].nodeid)
+            if not known or (known != "failed" and result[0].failed):
                 self._add(session, result)
         if not process.has_ended:
             return
         self._running.remove(process)
-        if self._record.has(session, process.failure("").nodeid):
+        if self._record.outcome(session, session.nodeid(self._config)):
             self._record.discard(session)
         elif self._config.option.collectonly:
             self._count += len(process.pending)
@@ -139,7 +140,7 @@ class Controller:
             self._waiting.insert(0, session)
         else:
             text = f"{len(process.pending)} tests did not run after {MAX_RESTARTS} restarts"
-            self._add(session, [process.failure(text)])
+            self._add(session, [failure(session.nodeid(self._config), text)])
         self._show(session)
 
     def _add(self, session: Session, result: Result) -> None:
@@ -173,7 +174,7 @@ class Controller:
         if record.passed_earlier:
             terminalreporter.write_line(
                 f"Resumed: {record.passed_earlier} tests had passed earlier, "
-                f"{record.passed_on_other_code} of them before the package was last edited.",
+                f"{record.passed_on_other_code} of them before the project was last edited.",
                 yellow=bool(record.passed_on_other_code),
             )
         if record.path and record.path.exists():

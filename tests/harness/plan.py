@@ -34,7 +34,7 @@ class Selection:
             return []
         if each.device == "gpu" and not self.device:
             return []
-        if self.device in ("mock", "gpu"):  # Whoever names these wants them in any suite.
+        if self.device not in ("", "cpu"):  # Whoever names an accelerator wants it in any suite.
             first_suite = "core"
         if self.suite:
             if declarations.latest(suite, first_suite) not in CHOICES[self.suite]:
@@ -65,9 +65,13 @@ class Session:
         """The files of ``args``."""
         return list(dict.fromkeys(Path(arg.partition("::")[0]) for arg in self.args))
 
+    def nodeid(self, config: pytest.Config) -> str:
+        """Return the ID under which a failure of the session as a whole is reported."""
+        return f"{self.files[0].relative_to(config.rootpath)}::session"
+
     def label(self, nodeid: str) -> str:
         """Return the name under which a test or file of this session is reported."""
-        return f"{nodeid} ({self.configuration})" if str(self.configuration) else nodeid
+        return f"{nodeid} [{self.configuration}]" if str(self.configuration) else nodeid
 
 
 def _files(config: pytest.Config) -> Iterator[tuple[Path, str]]:

@@ -142,9 +142,13 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
             item.add_marker(pytest.mark.skip(reason=components.MISSING + reason))
 
 
-def _apply_missing(report: pytest.TestReport | pytest.CollectReport, path: Path) -> None:
+def _apply_missing(
+    report: pytest.TestReport | pytest.CollectReport, path: Path, suite: str
+) -> None:
     """Treat an optional package like any other component, and fail for a missing one in CI."""
     if report.passed or hasattr(report, "wasxfail"):
+        return
+    if report.failed and suite == "core":  # It must pass without the optional packages.
         return
     text = report.longrepr[2] if report.skipped else report.longreprtext
     for name in re.findall(r"No module named '(\w+)", text):
@@ -161,7 +165,7 @@ def pytest_runtest_makereport(
     item: pytest.Item,
 ) -> Generator[None, pytest.TestReport, pytest.TestReport]:
     report = yield
-    _apply_missing(report, item.path)
+    _apply_missing(report, item.path, declarations.suite_of(item))
     return report
 
 
@@ -170,5 +174,6 @@ def pytest_make_collect_report(
     collector: pytest.Collector,
 ) -> Generator[None, pytest.CollectReport, pytest.CollectReport]:
     report = yield
-    _apply_missing(report, collector.path)
+    if not report.passed and isinstance(collector, pytest.Module):
+        _apply_missing(report, collector.path, declarations.read(collector.path).suite)
     return report

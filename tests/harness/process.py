@@ -190,13 +190,14 @@ class Process:
         return sorted(failed, key=lambda pair: pair[1].stop)
 
     def _take(self, test: str) -> Result:
-        """Return the reports of the rank that failed first, or else those of rank 0."""
+        """Return the reports of the first rank that failed or skipped, or else of rank 0."""
         failed = self._failures(test)
         self.pending.remove(test)
         self._started.discard(test)
         by_rank = self._reports.pop(test)
         if not failed or self._size == 1:
-            return by_rank[0]
+            skipped = (each for each in by_rank.values() if any(report.skipped for report in each))
+            return next(skipped, by_rank[0])
         (rank, first), *others = failed
         first.location = (*first.location[:2], f"{first.location[2]} on rank {rank}")
         first.sections += [(f"Failure on rank {n}", each.longreprtext) for n, each in others]
@@ -222,9 +223,4 @@ class Process:
             self.was_ended_by_test = True
             yield [failure(self.pending.popleft(), text)]
         elif self._fault or not (is_expected and is_complete):
-            yield [self.failure(text)]
-
-    def failure(self, text: str) -> pytest.TestReport:
-        """Return a report for a failure of the session as a whole."""
-        file = os.path.relpath(self.session.files[0], self._config.rootpath)
-        return failure(f"{file}::session", text)
+            yield [failure(self.session.nodeid(self._config), text)]

@@ -34,6 +34,13 @@ def _digest(*paths: Path) -> str:
     return hashlib.sha256(contents).hexdigest()[:12]
 
 
+def _code_digest(root: Path) -> str:
+    folders = ("hpc_dl", "jobs", "slurm", "tests", "docs", "examples")
+    files = [*root.glob("*.md"), *(file for name in folders for file in (root / name).rglob("*"))]
+    generated = {"__pycache__", "build"}
+    return _digest(*sorted(f for f in files if generated.isdisjoint(f.relative_to(root).parts)))
+
+
 def _outcome(result: Result) -> str:
     if any(report.failed for report in result):
         return "failed"
@@ -51,15 +58,16 @@ class Record:
         self.path = path
         self._root = root
         self._digests = {file: _digest(file) for session in sessions for file in session.files}
-        self._code = _digest(
-            *sorted(root.glob("hpc_dl/**/*.py")), *sorted(root.glob("jobs/**/*.py"))
-        )
+        self._code = _code_digest(root) if path else ""
         self._entries: dict[tuple[str, str], Entry] = {}
         for line in path.read_text().splitlines() if path and path.exists() else ():
             with suppress(ValueError, TypeError):  # A killed run may leave half a line.
                 entry = Entry(*json.loads(line))
-                # A test that failed or lacked a component gets another attempt.
-                is_final = entry.outcome in ("passed", "skipped", "done")
+                # A test that failed or lacked a component gets another attempt. After any edit,
+                # files are collected again, because their cases may come from other files.
+                is_final = entry.outcome == "passed" or (
+                    entry.outcome in ("skipped", "done") and entry.code_digest == self._code
+                )
                 if is_final and entry.file_digest == self._digest_of(entry.nodeid):
                     self._entries[entry.nodeid, entry.configuration] = entry
                 else:
@@ -84,9 +92,10 @@ class Record:
         seconds = sum(getattr(report, "duration", 0.0) for report in result)
         self._add(session, result[0].nodeid, _outcome(result), round(seconds, 2))
 
-    def has(self, session: Session, nodeid: str) -> bool:
-        """Return whether a test has a result."""
-        return (nodeid, str(session.configuration)) in self._entries
+    def outcome(self, session: Session, nodeid: str) -> str:
+        """Return the outcome of a test, or "" if it has none yet."""
+        entry = self._entries.get((nodeid, str(session.configuration)))
+        return entry.outcome if entry else ""
 
     def outcomes(self, session: Session) -> dict[str, str]:
         """Return the outcome of each test of a session that has one."""
@@ -114,7 +123,7 @@ class Record:
 
     def is_finished(self, session: Session) -> bool:
         """Return whether an earlier run has finished all files of a session."""
-        return all(self.has(session, end) for end in self._ends(session))
+        return all(self.outcome(session, end) for end in self._ends(session))
 
     def always_skipped(self) -> list[str]:
         """Return the tests and files that were skipped in all of their cases and configurations."""
@@ -126,10 +135,7 @@ class Record:
         return [
             name
             for name, found in outcomes.items()
-            if found == {"skipped"}
-            and name not in collected
-            # The configuration in which it runs may be one that this machine could not start.
-            and "excused" not in outcomes.get(name.partition("::")[0], ())
+            if found == {"skipped"} and name not in collected
         ]
 
 

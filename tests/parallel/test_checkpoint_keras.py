@@ -14,11 +14,12 @@ from hpc_dl.world import current
 
 # Keras' own variables on torch, with NumPy 2.
 pytestmark = [
+    pytest.mark.system,
     pytest.mark.ranks(2, backend="tensorflow"),
-    pytest.mark.ranks(2, backend="torch", suite="system"),
+    pytest.mark.ranks(2, backend="torch"),
     pytest.mark.ranks(1, 3, backend=("tensorflow", "torch"), suite="slow"),
     pytest.mark.ranks(1, 2, 3, comm="horovod", backend=("tensorflow", "torch"), suite="slow"),
-    pytest.mark.ranks(2, backend="torch", device="sim", suite="system"),
+    pytest.mark.ranks(2, backend="torch", device="sim"),
     pytest.mark.ranks(2, backend="torch", device=("mock", "gpu"), suite="slow"),
     pytest.mark.ranks(2, backend="tensorflow", device="gpu"),
     pytest.mark.filterwarnings("ignore:__array__ implementation:DeprecationWarning"),

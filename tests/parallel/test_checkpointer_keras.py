@@ -88,6 +88,7 @@ def test_goes_on_as_if_it_had_not_ended(folder, monkeypatch, device):
     assert_same_training(resumed, straight)
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("shard", [None, pytest.param("optimizer", marks=not_on_jax)])
 @pytest.mark.parametrize("optimizer_is", ["unbuilt", "built", "scaling"])
 def test_ranks_may_have_numbered_their_objects_differently(folder, optimizer_is, shard):

@@ -13,7 +13,7 @@ pytestmark = [
     pytest.mark.ranks(3, comm=("mpi", "horovod"), backend="tensorflow", suite="slow"),
 ]
 
-horovod = pytest.importorskip("horovod.tensorflow", reason="Horovod is not built for TensorFlow")
+horovod = pytest.importorskip("horovod.tensorflow")
 
 ROWS = 40
 

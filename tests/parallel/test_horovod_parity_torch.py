@@ -14,7 +14,7 @@ pytestmark = [
     pytest.mark.ranks(3, comm=("mpi", "horovod"), suite="slow"),
 ]
 
-horovod = pytest.importorskip("horovod.torch", reason="Horovod is not built for torch")
+horovod = pytest.importorskip("horovod.torch")
 
 ROWS, STEPS = 24, 5
 

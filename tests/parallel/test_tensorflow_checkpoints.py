@@ -17,6 +17,7 @@ from hpc_dl.compress import policy_of
 from hpc_dl.errors import CheckpointError
 
 pytestmark = [
+    pytest.mark.system,
     pytest.mark.ranks(2, backend="tensorflow"),
     pytest.mark.ranks(1, 3, backend="tensorflow", suite="slow"),
     pytest.mark.ranks(1, 2, 3, comm="horovod", backend="tensorflow", suite="slow"),

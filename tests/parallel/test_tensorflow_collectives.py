@@ -18,6 +18,7 @@ from hpc_dl.tensorflow import collectives, fusion
 from hpc_dl.world import current
 
 pytestmark = [
+    pytest.mark.system,
     pytest.mark.ranks(2, backend="tensorflow"),
     pytest.mark.ranks(1, 3, backend="tensorflow", suite="slow"),
     pytest.mark.ranks(1, 2, 3, comm="horovod", backend="tensorflow", suite="slow"),

@@ -9,10 +9,11 @@ import hpc_dl.torch as hvd
 from hpc_dl.errors import OptionError, UnsupportedError
 
 pytestmark = [
+    pytest.mark.system,
     pytest.mark.ranks(2),
     pytest.mark.ranks(1, 3, suite="slow"),
     pytest.mark.ranks(1, 2, 3, comm="horovod", suite="slow"),
-    pytest.mark.ranks(2, device="sim", suite="system"),
+    pytest.mark.ranks(2, device="sim"),
     pytest.mark.ranks(2, device=("mock", "gpu"), suite="slow"),
 ]
 

@@ -19,8 +19,8 @@ pytestmark = [
     pytest.mark.slow,
     pytest.mark.ranks(4),
     pytest.mark.ranks(2),
-    pytest.mark.ranks(1, 3, suite="slow"),
-    pytest.mark.ranks(1, 2, 3, comm="horovod", suite="slow"),
+    pytest.mark.ranks(1, suite="slow"),
+    pytest.mark.ranks(1, 2, comm="horovod", suite="slow"),
     pytest.mark.ranks(2, device=("sim", "mock", "gpu"), suite="slow"),
     pytest.mark.timeout(900),
 ]

@@ -23,9 +23,10 @@ from hpc_dl.compress.chunked_topk import ChunkedTopK
 from hpc_dl.errors import HpcDlError, MismatchError, OptionError, UnsupportedError
 
 pytestmark = [
+    pytest.mark.system,
     pytest.mark.ranks(4, suite="slow"),
     pytest.mark.ranks(2),
-    pytest.mark.ranks(3, suite="system"),
+    pytest.mark.ranks(3),
     pytest.mark.ranks(1, suite="slow"),
     pytest.mark.ranks(1, 2, 3, comm="horovod", suite="slow"),
 ]

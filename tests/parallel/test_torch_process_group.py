@@ -13,6 +13,7 @@ import hpc_dl.torch as hvd
 
 # The names before torch 2.13, which scripts have.
 pytestmark = [
+    pytest.mark.system,
     pytest.mark.ranks(2),
     pytest.mark.ranks(1, 3, suite="slow"),
     pytest.mark.filterwarnings("ignore:.*is deprecated:FutureWarning"),

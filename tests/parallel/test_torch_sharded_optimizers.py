@@ -16,10 +16,11 @@ from hpc_dl.errors import HpcDlError, UnsupportedError
 from hpc_dl.torch.zero import reduction
 
 pytestmark = [
+    pytest.mark.system,
     pytest.mark.ranks(2),
     pytest.mark.ranks(1, 3, suite="slow"),
     pytest.mark.ranks(1, 2, 3, comm="horovod", suite="slow"),
-    pytest.mark.ranks(2, device="sim", suite="system"),
+    pytest.mark.ranks(2, device="sim"),
     pytest.mark.ranks(2, device=("mock", "gpu"), suite="slow"),
     pytest.mark.skipif("hvd.init() or hvd.size() == 1", reason="one rank shards nothing"),
 ]

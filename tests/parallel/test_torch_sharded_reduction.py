@@ -27,11 +27,12 @@ from hpc_dl.torch.zero import reduce_scatter, reduction
 from hpc_dl.tracing import clock
 
 pytestmark = [
+    pytest.mark.system,
     pytest.mark.ranks(2),
-    pytest.mark.ranks(3, suite="system"),
+    pytest.mark.ranks(3),
     pytest.mark.ranks(1, suite="slow"),
     pytest.mark.ranks(1, 2, 3, comm="horovod", suite="slow"),
-    pytest.mark.ranks(2, device="sim", suite="system"),
+    pytest.mark.ranks(2, device="sim"),
     pytest.mark.ranks(2, device=("mock", "gpu"), suite="slow"),
 ]
 

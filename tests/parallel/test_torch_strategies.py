@@ -107,6 +107,8 @@ def test_gossip_between_nodes_sends_in_pieces():
         assert equal_on_all_ranks(train(f"gossip:kind={kind}", steps=3 + 2 * hvd.rank()))
 
 
+@pytest.mark.system
+@pytest.mark.needs("horovod")
 @pytest.mark.ranks(2, comm="horovod", suite="system")
 def test_a_strategy_with_messages_names_the_remedy():
     if served("gossip"):

@@ -108,7 +108,7 @@ def test_a_fault_of_one_rank_fails_its_test_and_the_others_still_run(project, fa
     """)
     project.run(code=1)
     assert message in project.output
-    assert "FAILED tests/test_it.py::test_a (2 ranks, mpi)" in project.output
+    assert "FAILED tests/test_it.py::test_a [2 ranks, mpi]" in project.output
     assert "1 failed, 1 passed" in project.output
 
 
@@ -117,6 +117,7 @@ def test_a_fault_of_one_rank_fails_its_test_and_the_others_still_run(project, fa
     [
         ("import atexit; RANK and atexit.register(os._exit, 9)", "exit code 9"),
         ("1 / (1 - RANK)", "ZeroDivisionError"),
+        ("RANK or pytest.skip(allow_module_level=True); time.sleep(1); 1 / 0", "ZeroDivisionError"),
         ("if RANK: test_more = lambda: None", "collected different tests"),
     ],
 )
@@ -147,10 +148,10 @@ def test_a_test_that_is_skipped_everywhere_fails_the_whole_suite(project):
     project.write("""
         pytestmark = pytest.mark.ranks(1, 2)
         def test_two(): SIZE == 2 or pytest.skip("needs two")
-        def test_four(): SIZE == 4 or pytest.skip("needs four")
+        def test_never(): RANK < SIZE - 1 or pytest.skip("only the last rank skips")
     """)
     project.run("--suite=all", code=1)
-    assert "FAILED tests/test_it.py::test_four - skipped in every" in project.output
+    assert "FAILED tests/test_it.py::test_never - skipped in every" in project.output
     assert "1 failed, 1 passed" in project.output
 
 
@@ -183,6 +184,20 @@ def test_a_continued_run_repeats_failed_tests_and_edited_files(project):
     assert project.run("--suite=all", "--last-failed", code=1) == ["b"]
     project.write("def test_c(): note('edited')", "test_other.py")
     assert project.run("--resume", code=1) == ["b", "edited"]
+
+
+def test_a_continued_run_finds_new_cases_and_counts_stale_passes(project):
+    project.write("CASES = 'a'", "cases.py")
+    project.write("""
+        from cases import CASES
+        @pytest.mark.parametrize("x", list(CASES))
+        def test_a(x): note(x)
+    """)
+    project.write("pytestmark = pytest.mark.needs('simulator')", "test_other.py")
+    assert project.run("--resume", code=1, CI="true", CXX="no-such-compiler") == ["a"]
+    project.write("CASES = 'ab'", "cases.py")
+    assert project.run("--resume", CXX="no-such-compiler") == ["b"]
+    assert "1 of them before the project was last edited" in project.output
 
 
 @pytest.mark.parametrize(

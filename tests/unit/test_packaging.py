@@ -129,7 +129,7 @@ def test_the_tests_versions_are_of_packages_that_are_installed() -> None:
 
 @pytest.mark.slow
 def test_jobs_run_from_the_wheel(installed: Path, tmp_path: Path) -> None:
-    pytest.importorskip("torch", reason="torch is not installed")
+    pytest.importorskip("torch")
     done = run(installed, tmp_path, "-m", "hpc_dl.jobs.digits", "--epochs", "1", "--comm", "serial")
     assert done.returncode == 0, done.stdout + done.stderr
     (folder,) = (tmp_path / "runs").iterdir()

@@ -6,14 +6,14 @@ from typing import NamedTuple
 class Fault(NamedTuple):
     """A place in the code, what stands there, and what a mistake would make of it.
 
-    ``tests`` says which files of the tests are asked; those of them run that reach the place.
+    ``tests`` lists the files below tests/ that should find it, separated by spaces.
     """
 
     name: str
     file: str
     right: str
     wrong: str
-    tests: str = "unit/**/test_*.py"
+    tests: str
 
 
 #: Each undoes the fix of a real fault in training, which trials found in release 0.2.
@@ -102,6 +102,7 @@ FAULTS = (
         "hpc_dl/compress/signs.py",
         "np.where(negative, -scale, scale)",
         "np.where(negative, scale, -scale)",
+        "unit/compress/test_quantisers.py unit/compress/test_kernels.py",
     ),
     Fault(
         "barrier skipped",
@@ -120,95 +121,105 @@ FAULTS = (
         "hpc_dl/sync/exchange/base.py",
         "self.residual.store(new.residual)",
         "self.residual.store(new.residual * 0)",
+        "unit/sync/test_compression.py",
     ),
     Fault(
         "rename before fsync",
         "hpc_dl/core/files.py",
         "                os.fsync(descriptor)\n        finally",
         "                pass\n        finally",
-        "faults/test_*.py",
+        "unit/core/test_files.py integration/faults/test_saves.py",
     ),
     Fault(
         "requeue left out",
         "hpc_dl/launch/slurm/supervisor.py",
         'call("scontrol", "requeue", self.job) is not None):',
         "True):",
-        "cluster/test_sweep.py",
+        "unit/launch/test_slurm_supervisor.py",
     ),
     Fault(
         "halves rounded early",
         "hpc_dl/comm/kernels.py",
         "ufunc(total, chunk.astype(np.float32), out=total)",
         "total = ufunc(total, chunk).astype(chunk.dtype).astype(np.float32)",
+        "unit/comm/test_kernels.py",
     ),
     Fault(
         "topology without a mean",
         "hpc_dl/strategies/topology.py",
         "partner[order[pairs : 2 * pairs]] = order[:pairs]",
         "partner[order[pairs : 2 * pairs]] = order[0]",
+        "unit/strategies/test_topology.py",
     ),
     Fault(
         "gradient counted twice",
         "hpc_dl/strategies/server/shard.py",
         "self._next[worker] = push.number + 1",
         "self._next[worker] = push.number",
+        "unit/strategies/test_servers.py",
     ),
     Fault(
         "guard that never looks",
         "hpc_dl/sync/replica_guard.py",
         "return step in FIRST_CHECKS or (step > 0 and step % FIRST_CHECKS[-1] == 0)",
         "return False",
+        "unit/sync/test_guard.py",
     ),
     Fault(
         "passes not averaged",
         "hpc_dl/keras/accumulation.py",
         "else s.value / self._passes",
         "else s.value",
-        "parallel/test_*keras*.py",
+        "parallel/test_keras_optimizer.py",
     ),
     Fault(
         "gradient of a part",
         "hpc_dl/torch/collectives.py",
         "returned, _ = apply_function(Alltoall, grads[0], ctx.received, None, ctx.group)",
         "returned = grads[0]",
-        "parallel/test_torch*.py",
+        "parallel/test_torch_collectives.py",
     ),
     Fault(
         "checksum not compared",
         "hpc_dl/checkpoint/store.py",
         "if found.xxh3 != record.xxh3:",
         "if found.bytes != record.bytes:",
+        "unit/checkpoint/test_store.py",
     ),
     Fault(
         "parity of the wrong kind",
         "hpc_dl/checkpoint/node_local/redundancy.py",
         "functools.reduce(np.bitwise_xor, blocks)",
         "functools.reduce(np.bitwise_or, blocks)",
+        "unit/checkpoint/test_levels.py",
     ),
     Fault(
         "zeros of a joined rank",
         "hpc_dl/world/group.py",
         "zeros = zeros_of(rows, call.dtype)",
         "zeros = zeros_of(rows, call.dtype) + 1",
+        "unit/world/test_group.py",
     ),
     Fault(
         "exit code lost",
         "hpc_dl/launch/job_result.py",
         "    if failed:\n        return _failed_ranks_result(job, failed)\n",
         "",
+        "unit/launch/test_result.py",
     ),
     Fault(
         "stall not told of",
         "hpc_dl/comm/stall.py",
         "if self.warn_seconds > 0 and last.next_warning <= waited:",
         "if self.warn_seconds > 0 and last.next_warning < 0:",
+        "unit/comm/test_stall.py",
     ),
     Fault(
         "signal not passed on",
         "hpc_dl/launch/job.py",
         "send_signal(ranks if complete else [mpirun.pid], number)",
         "send_signal([] if complete else [mpirun.pid], number)",
-        "launch/test_launch_signals.py",
+        "integration/launch/test_launch_signals.py",
     ),
     Fault(
         "halves scaled too late",
@@ -222,14 +233,14 @@ FAULTS = (
         "hpc_dl/data/sampling/sampler.py",
         "segment, start = self._segment, self._position.consumed",
         "segment, start = self._segment, 0",
-        "unit/data/test_sampler*.py",  # with this fault, trainings in other tests never end
+        "unit/data/test_sampler.py",
     ),
     Fault(
         "rate not scaled by ranks",
         "jobs/training/options.py",
         "return options.lr * (size if options.shares_gradients else 1)",
         "return options.lr",
-        "unit/cli/test_*.py",
+        "unit/jobs/test_options.py unit/cli/test_compress.py",
     ),
     Fault(
         "root forgotten",

@@ -55,7 +55,7 @@ def test_unequal_shares_learn_what_equal_ones_do(framework: str, tmp_path: Path)
 @pytest.mark.slow
 @pytest.mark.timeout(2 * TIMEOUT)
 def test_the_language_job_learns_the_same_from_unequal_shares(tmp_path: Path) -> None:
-    pytest.importorskip("torch", reason="torch is not installed")
+    pytest.importorskip("torch")
     text = tmp_path / "text.txt"
     text.write_text("She sells sea shells by the sea shore. " * 120)
     model = ("--context", 16, "--layers", 1, "--width", 32, "--heads", 2)
@@ -69,7 +69,7 @@ def test_the_language_job_learns_the_same_from_unequal_shares(tmp_path: Path) ->
 @pytest.mark.slow
 @pytest.mark.timeout(2 * TIMEOUT)
 def test_resnet50_leaves_a_slow_rank_two_images_to_normalise(tmp_path: Path) -> None:
-    pytest.importorskip("torch", reason="torch is not installed")
+    pytest.importorskip("torch")
     # The weights all but stay: on such batches training would multiply differences of rounding.
     noise = ("--image-size", 32, "--batch-size", 3, "--steps", 7, "--lr", 1e-12)
     options = ("--framework", "torch", *noise, "--sync-batch-norm")
@@ -93,7 +93,7 @@ def test_resnet50_leaves_a_slow_rank_two_images_to_normalise(tmp_path: Path) -> 
 def test_a_balance_that_cannot_be_is_refused_before_training(
     options: list[str], said: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    pytest.importorskip("torch", reason="torch is not installed")
+    pytest.importorskip("torch")
     monkeypatch.chdir(tmp_path)
     result = CliRunner().invoke(digits.main, [*options, "--comm", "serial"])
     assert result.exit_code == 2

@@ -18,7 +18,7 @@ from hpc_dl.data.packing.pack import pack
 from hpc_dl.jobs import language
 from hpc_dl.observe import read_metrics
 
-torch = pytest.importorskip("torch", reason="torch is not installed")
+torch = pytest.importorskip("torch")
 
 from torch.nn.functional import cross_entropy  # noqa: E402
 

@@ -243,6 +243,7 @@ def _steps(spec: str, x: Floats) -> Floats:
     return steps
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("spec", RANDOM)
 def test_unbiased(spec: str) -> None:
     """The mean over many fixed keys is within six standard deviations."""

@@ -42,7 +42,7 @@ def counts(manifest: DatasetManifest) -> dict[str, int]:
 
 
 def parquet(path: Path, columns: dict[str, list[Any]], **features: Any) -> Path:
-    arrow = pytest.importorskip("pyarrow", reason="the extra `parquet` is not installed")
+    arrow = pytest.importorskip("pyarrow")
     metadata = {"huggingface": json.dumps({"info": {"features": features}})}
     table = arrow.table(columns).replace_schema_metadata(metadata)
     pytest.importorskip("pyarrow.parquet").write_table(table, write(path, b""))

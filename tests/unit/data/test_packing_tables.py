@@ -121,8 +121,8 @@ def test_a_table_names_images_and_their_labels(tmp_path: Path, out: Path) -> Non
 
 
 def test_parquet_of_hugging_face(tmp_path: Path, out: Path) -> None:
-    arrow = pytest.importorskip("pyarrow", reason="the extra `parquet` is not installed")
-    parquet = pytest.importorskip("pyarrow.parquet", reason="the extra `parquet` is not installed")
+    arrow = pytest.importorskip("pyarrow")
+    parquet = pytest.importorskip("pyarrow.parquet")
     table = arrow.table(
         {
             "img": [{"bytes": picture(n), "path": None} for n in range(5)],

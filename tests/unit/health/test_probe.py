@@ -40,7 +40,6 @@ def test_a_sampled_call_frees_its_tensors_without_the_garbage_collector(look):
         gc.enable()
 
 
-@pytest.mark.skipif(sys.version_info >= (3, 12), reason="it collects only between bytecodes")
 def test_no_garbage_is_collected_while_a_stack_is_walked():
     """A finalizer could let the thread leave the frame that ``f_back`` is reading."""
     collections = []
@@ -51,5 +50,6 @@ def test_no_garbage_is_collected_while_a_stack_is_walked():
             collections.append(gc.isenabled())
 
     frame_chain(Frame())
-    assert collections == [False]
+    # From 3.12 on, Python collects only between bytecodes, so the collector can stay on.
+    assert collections == [sys.version_info >= (3, 12)]
     assert gc.isenabled()

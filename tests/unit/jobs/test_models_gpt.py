@@ -2,7 +2,7 @@
 
 import pytest
 
-torch = pytest.importorskip("torch", reason="torch is not installed")
+torch = pytest.importorskip("torch")
 
 from hpc_dl.jobs.models.gpt_torch import GPT, Sizes, continue_text  # noqa: E402
 

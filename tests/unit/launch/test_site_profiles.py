@@ -16,6 +16,8 @@ from hpc_dl.launch.slurm.render import exports
 from hpc_dl.launch.slurm.settings import read
 from hpc_dl.launch.slurm.submission import Submission, prepare
 
+pytestmark = pytest.mark.system
+
 PROGRAMS = {
     "sbatch": "echo 7",
     "sinfo": "echo gpu",

@@ -20,6 +20,8 @@ from hpc_dl.observe.reporter import Reporter
 from hpc_dl.observe.stragglers import SlowRank
 from hpc_dl.sync.step_monitor import report_slow_rank
 
+pytestmark = pytest.mark.system
+
 #: Answers with the next number; scontrol knows each job by the state in a file of its name.
 SBATCH = """#!/bin/sh
 echo "$*" >>calls

@@ -61,7 +61,7 @@ def test_to_json_converts_scalars_and_tensors(value: object, expected: object) -
 
 
 def test_to_json_converts_tensors_that_need_gradients() -> None:
-    torch = pytest.importorskip("torch", reason="torch is not installed")
+    torch = pytest.importorskip("torch")
     assert to_json(torch.tensor([0.25], requires_grad=True)) == 0.25
 
 
