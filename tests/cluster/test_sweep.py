@@ -30,6 +30,7 @@ def test_each_task_goes_back_into_the_queue_for_itself(cluster: Cluster, tmp_pat
         assert history.count("started on") == 2, history
 
 
+@pytest.mark.slow
 def test_a_sweep_trains_with_every_setting_and_compares_them(
     cluster: Cluster, tmp_path: Path
 ) -> None:

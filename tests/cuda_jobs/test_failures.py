@@ -178,6 +178,7 @@ print("weights", weight.tolist(), "on", hvd.size(), "ranks")
 """
 
 
+@pytest.mark.slow
 def test_an_elastic_job_survives_a_network_error_that_kills_no_rank(launch):
     options = "--elastic=1:3", "--timeout=200"
     output = launch(ELASTIC_TRAINING, *options, ranks=3, MOCK_NCCL_REMOTE_ERRORS="1")

@@ -15,7 +15,7 @@ COLUMNS = ("plain", "compiled", "shard", "compression", "diloco", "resumed", "re
 TIMEOUT = 900
 
 pytestmark = [
-    pytest.mark.system,
+    pytest.mark.slow,
     pytest.mark.needs("ecosystem"),
     pytest.mark.timeout(4 * TIMEOUT),
 ]
@@ -60,13 +60,6 @@ def launch(ranks, directory, *arguments):
     return {(cell["library"], cell["column"]): cell for cell in cells}
 
 
-def test_every_library_trains(tmp_path):
-    cells = launch(2, tmp_path, "plain")
-    assert {key: cell["result"] for key, cell in cells.items()} == {
-        key: result for key, result in EXPECTED.items() if key[1] == "plain"
-    }
-
-
 @pytest.fixture(scope="module")
 def cells(tmp_path_factory):
     directory = tmp_path_factory.mktemp("ecosystem")
@@ -76,7 +69,6 @@ def cells(tmp_path_factory):
 
 
 @pytest.mark.parametrize(("library", "column"), EXPECTED)
-@pytest.mark.slow
 def test_cell(cells, library, column):
     cell = cells[library, column]
     assert cell["result"] == EXPECTED[library, column], cell["error"]
@@ -84,12 +76,10 @@ def test_cell(cells, library, column):
         assert REASONS[library, column] in cell["error"]
 
 
-@pytest.mark.slow
 def test_the_table_lists_every_program(cells):
     assert set(cells) == set(EXPECTED)
 
 
-@pytest.mark.slow
 def test_compiled_with_inductor(tmp_path):
     cells = launch(2, tmp_path, "compiled", "--backend", "inductor")
     assert {key: cell["result"] for key, cell in cells.items()} == {

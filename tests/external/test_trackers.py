@@ -167,6 +167,7 @@ def after_wandb_sync() -> Losses:
     return [(row["step"], row["loss"]) for row in rows]
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.timeout(600)
 def test_a_rollback_and_a_restart_continue_the_run() -> None:

@@ -18,7 +18,7 @@ from hpc_dl.sync.zero import partition as division
 pytestmark = [
     pytest.mark.ranks(2, backend="tensorflow"),
     pytest.mark.ranks(2, backend="torch", suite="system"),
-    pytest.mark.ranks(2, backend="jax", suite="system"),
+    pytest.mark.ranks(2, backend="jax", suite="slow"),
     pytest.mark.ranks(1, 3, backend=("tensorflow", "torch"), suite="slow"),
     pytest.mark.ranks(1, 2, 3, comm="horovod", backend=("tensorflow", "torch"), suite="slow"),
     pytest.mark.ranks(2, backend="torch", device="sim", suite="system"),

@@ -23,7 +23,8 @@ from hpc_dl.world import current
 pytestmark = [
     pytest.mark.ranks(4, suite="slow"),
     pytest.mark.ranks(2),
-    pytest.mark.ranks(1, 3, suite="system"),
+    pytest.mark.ranks(3, suite="system"),
+    pytest.mark.ranks(1, suite="slow"),
     pytest.mark.ranks(2, comm="horovod", suite="system"),
     pytest.mark.ranks(1, 3, comm="horovod", suite="slow"),
     pytest.mark.ranks(2, device="sim", suite="system"),

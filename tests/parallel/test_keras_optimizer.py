@@ -30,7 +30,7 @@ from hpc_dl.keras.backend import to_numpy
 pytestmark = [
     pytest.mark.ranks(2, backend="tensorflow"),
     pytest.mark.ranks(2, backend="torch", suite="system"),
-    pytest.mark.ranks(2, backend="jax", suite="system"),
+    pytest.mark.ranks(2, backend="jax", suite="slow"),
     pytest.mark.ranks(1, 3, backend=("tensorflow", "torch"), suite="slow"),
     pytest.mark.ranks(2, comm="horovod", backend="tensorflow", suite="system"),
     pytest.mark.ranks(1, 2, 3, comm="horovod", backend=("tensorflow", "torch"), suite="slow"),

@@ -188,6 +188,7 @@ def test_a_graph_computes_each_gradient_only_when_the_one_before_is_on_its_way()
     assert [op.outputs[0].shape for op in waiting] == [(WIDTH, WIDTH)] * 3
 
 
+@pytest.mark.slow
 @two_threads
 @pytest.mark.parametrize("shard", [OPTIMIZER, "gradients"])
 def test_the_first_layer_runs_before_the_last_has_its_weights(shard, monkeypatch):
@@ -243,6 +244,7 @@ def test_a_graph_that_does_not_wait_for_the_weights_is_an_error():
         step()
 
 
+@pytest.mark.slow
 @over_mpi
 @pytest.mark.parametrize("shard", [OPTIMIZER, "gradients"])
 def test_a_rank_that_has_joined_follows_the_compiled_steps_of_the_others(shard):
@@ -354,6 +356,7 @@ def test_a_graph_reads_the_weights_of_its_own_step():
     np.testing.assert_array_equal(step(), net.get_weights()[0])
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not hasattr(keras, "remat"), reason="this Keras recomputes nothing")
 def test_activations_may_be_computed_again():
     net = model(shard="gradients")

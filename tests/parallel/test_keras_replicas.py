@@ -17,7 +17,7 @@ pytestmark = [
     pytest.mark.system,
     pytest.mark.ranks(2, backend="tensorflow"),
     pytest.mark.ranks(2, backend="torch"),
-    pytest.mark.ranks(2, backend="jax"),
+    pytest.mark.ranks(2, backend="jax", suite="slow"),
     pytest.mark.ranks(1, 3, backend=("tensorflow", "torch"), suite="slow"),
     pytest.mark.ranks(1, 2, 3, comm="horovod", backend=("tensorflow", "torch"), suite="slow"),
     pytest.mark.ranks(2, backend="tensorflow", device="gpu"),

@@ -196,6 +196,7 @@ def test_backward_passes_equal_those_without_xla(k, caplog):
     assert not warnings(caplog)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("k", "make"),
     [
@@ -311,6 +312,7 @@ def test_a_schedule_that_reads_a_variable_of_the_step_is_seen(caplog):
     assert len(warnings(caplog)) == (hvd.size() > 1)
 
 
+@pytest.mark.slow
 @mostly_keras3
 def test_optimizers_of_separate_layers_are_both_postponed(k, caplog):
     def step(net, batch):

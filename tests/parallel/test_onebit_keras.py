@@ -25,7 +25,8 @@ from hpc_dl.keras.backend import to_numpy
 # Keras' own variables on torch, with NumPy 2.
 pytestmark = [
     pytest.mark.system,
-    pytest.mark.ranks(2, backend=("tensorflow", "torch")),
+    pytest.mark.ranks(2, backend="torch"),
+    pytest.mark.ranks(2, backend="tensorflow", suite="slow"),
     pytest.mark.ranks(1, 3, backend=("tensorflow", "torch"), suite="slow"),
     pytest.mark.ranks(1, 2, 3, comm="horovod", backend=("tensorflow", "torch"), suite="slow"),
     pytest.mark.ranks(2, backend="tensorflow", device="gpu"),
@@ -111,6 +112,7 @@ def _fit(optimizer, steps, rows, data, **options):
     return net.get_weights()
 
 
+@pytest.mark.ranks(2, backend="tensorflow")
 @pytest.mark.parametrize("kind", ONE_OF_THEM)
 def test_fit_is_one_fit_on_the_whole_batches(kind, rows):
     # steps_per_execution: several steps, with the freeze among them, in one call of a graph.

@@ -117,6 +117,7 @@ def test_a_whole_compiled_step(device, feature):
     assert furthest(net, train(device, eager, *how)) < 1e-6
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "feature", slow_except(["plain", "int8", "zero-1", "zero-2", "local_sgd"], "plain", "zero-1")
 )

@@ -249,6 +249,7 @@ def test_the_recompile_limit_is_an_error_and_not_eager_mode(graphs, monkeypatch)
         model(torch.ones(2))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "graphs", [*BACKENDS, pytest.param("inductor", marks=pytest.mark.slow)], indirect=True
 )

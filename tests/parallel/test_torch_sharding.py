@@ -20,7 +20,8 @@ from hpc_dl.torch.zero import reduce_scatter, reduction, weights
 
 pytestmark = [
     pytest.mark.ranks(2),
-    pytest.mark.ranks(1, 3, suite="system"),
+    pytest.mark.ranks(3, suite="system"),
+    pytest.mark.ranks(1, suite="slow"),
     pytest.mark.ranks(1, 2, 3, comm="horovod", suite="slow"),
     pytest.mark.ranks(2, device="sim", suite="system"),
     pytest.mark.ranks(2, device=("mock", "gpu"), suite="slow"),

@@ -211,7 +211,7 @@ def said(
     here = [item for item in request.session.items if item.path == request.path]
     given = [item.callspec.params for item in here if hasattr(item, "callspec")]
     runs = [params["script"] for params in given if "script" in params]
-    runs += [run_of(params["page"], params["command"]) for params in given if "command" in params]
+    runs += [run_of(params["page"], params["command"]) for params in given if "page" in params]
     chosen = [run for run in dict.fromkeys(runs) if run is not None]
 
     @cache

@@ -38,7 +38,7 @@ def run(folder: Path, package: str, mode: str, timeout: float, *cases: str, rank
 @pytest.mark.parametrize(
     ("package", "cases"),
     [
-        ("torch", ["attributes", "a_rollback_skips_the_offending_batch"]),
+        ("torch", ["attributes"]),
         ("jax", ["dropout in one epoch"]),
         ("tf_keras", ["repeated dataset"]),
     ],

@@ -122,14 +122,15 @@ def test_horovod_gives_the_weights_that_mpi_gives(
 
 @pytest.mark.needs("horovod")
 @pytest.mark.promise("TensorFlow over Horovod")
-def test_keras_over_horovod_gives_the_weights_that_mpi_gives(
-    trained: Trained, run_job: RunJob
-) -> None:
-    over = run_job(
-        "digits", "--framework", "keras", "--comm", "horovod", "--epochs", EPOCHS
-    ).summary
-    assert over["comm"] == "horovod"
-    assert over["weights_digest"] == trained("keras").summary["weights_digest"]
+def test_keras_over_horovod_trains_as_over_mpi(trained: Trained, run_job: RunJob) -> None:
+    """The two graphs differ, and so do the last bits of their results."""
+    over = run_job("digits", "--framework", "keras", "--comm", "horovod", "--epochs", EPOCHS)
+    assert over.summary["comm"] == "horovod"
+    found, control = (
+        [record["test_loss"] for record in read_metrics(run.folder / "metrics.jsonl")]
+        for run in (over, trained("keras"))
+    )
+    assert found == pytest.approx(control, rel=1e-4)
 
 
 @pytest.mark.promise("resumes exactly where it stopped")

@@ -54,6 +54,7 @@ def test_a_folder_that_is_used_is_one_clear_message(run_job: RunJob, tmp_path: P
     assert "Traceback" not in refused.err
 
 
+@pytest.mark.slow
 def test_saves_on_its_node_first(run_job: RunJob, tmp_path: Path) -> None:
     local = ("--checkpoint-local", tmp_path / "disk")
     done = run_job("digits", "--epochs", 1, "--checkpoint-every", 10, *local)

@@ -72,6 +72,7 @@ def weights(run: Finished) -> str:
     return re.findall(r"weights +│ (\w+)", run.out)[0]
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_it_learns_and_writes_a_text(trained: Mapping[str, Finished]) -> None:
     run = trained["straight"]
@@ -83,6 +84,7 @@ def test_it_learns_and_writes_a_text(trained: Mapping[str, Finished]) -> None:
     assert len(read_metrics(run.folder / "metrics.jsonl")) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["packed", "rows"])
 def test_it_trains_on_the_text_of_tables(trained: Mapping[str, Finished], name: str) -> None:
     run = trained[name]
@@ -91,15 +93,18 @@ def test_it_trains_on_the_text_of_tables(trained: Mapping[str, Finished], name: 
     assert run.summary["context"] == (15 if name == "packed" else 16)
 
 
+@pytest.mark.slow
 def test_it_resumes_to_the_same_weights(trained: Mapping[str, Finished]) -> None:
     assert "resumes after step 8 of 17" in trained["resumed"].out
     assert weights(trained["resumed"]) == weights(trained["straight"])
 
 
+@pytest.mark.slow
 def test_a_sharded_optimizer_gives_the_same_weights(trained: Mapping[str, Finished]) -> None:
     assert weights(trained["sharded"]) == weights(trained["straight"])
 
 
+@pytest.mark.slow
 def test_the_layers_of_a_pipeline_become_one_model(trained: Mapping[str, Finished]) -> None:
     run = trained["pipeline"]
     model = load_model(open_pretrained(str(run.folder / "model")))
@@ -111,6 +116,7 @@ def test_the_layers_of_a_pipeline_become_one_model(trained: Mapping[str, Finishe
     assert loss.item() == pytest.approx(run.summary["test_loss"], rel=1e-5)
 
 
+@pytest.mark.slow
 def test_ranks_generate_together_what_the_whole_model_does(trained: Mapping[str, Finished]) -> None:
     """Asked later, one process continues the text, and needs nothing but the folder of the run."""
     folder = trained["pipeline"].folder
@@ -122,6 +128,7 @@ def test_ranks_generate_together_what_the_whole_model_does(trained: Mapping[str,
     assert together.startswith(b"She sells")
 
 
+@pytest.mark.slow
 def test_a_checkpoint_is_exported_for_transformers(trained: Mapping[str, Finished]) -> None:
     transformers, folder = pytest.importorskip("transformers"), trained["straight"].folder
     options = ["--format", "transformers", "--dtype", "bfloat16", "--to", str(folder / "out")]
@@ -133,6 +140,7 @@ def test_a_checkpoint_is_exported_for_transformers(trained: Mapping[str, Finishe
         torch.testing.assert_close(ours(tokens), theirs(tokens).logits, atol=1e-4, rtol=1e-4)
 
 
+@pytest.mark.slow
 def test_it_goes_on_from_a_trained_model(trained: Mapping[str, Finished]) -> None:
     summary = trained["tuned"].summary
     assert (summary["layers"], summary["width"], summary["lr"]) == (2, 32, 5e-5)

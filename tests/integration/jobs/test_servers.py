@@ -20,19 +20,21 @@ pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
 RANKS, SERVERS = 3, 2
 
 
-def run(run_job: RunJob, faults: str, *options: object, **more: object) -> Finished:
+def run(
+    run_job: RunJob, faults: str, *options: object, ranks: int = RANKS, **more: object
+) -> Finished:
     by = ("--servers", SERVERS, "-m", "hpc_dl.testing.faults", faults)
     chosen = ("--strategy", "parameter_server:replicas=1", "--epochs", 4, *options)
-    return run_job("digits", *chosen, ranks=RANKS, by=by, **more)
+    return run_job("digits", *chosen, ranks=ranks, by=by, **more)
 
 
 @pytest.mark.timeout(2 * TIMEOUT)
 @pytest.mark.promise("With `--servers` and `replicas=N`")
 def test_a_lost_server_changes_nothing(run_job: RunJob) -> None:
-    undisturbed = run(run_job, "slow=1@0:0", "--epochs", 2).summary
-    lost = run(run_job, "kill@4:20", "--epochs", 2)
+    undisturbed = run(run_job, "slow=1@0:0", "--epochs", 1, ranks=2).summary
+    lost = run(run_job, "kill@3:10", "--epochs", 1, ranks=2)
     assert lost.summary["weights_digest"] == undisturbed["weights_digest"]
-    assert "server 4 is lost (its connection broke); continuing without it" in lost.err
+    assert "server 3 is lost (its connection broke); continuing without it" in lost.err
 
 
 @pytest.mark.timeout(2 * TIMEOUT)

@@ -105,6 +105,7 @@ with torch.inference_mode():
     assert contexts == [[0], [1]] or on_accelerator[simulator.DEVICE] == "gpu"
 
 
+@pytest.mark.slow
 def test_one_visible_gpu_for_each_rank(tmp_path, on_accelerator):
     mask = "os.environ['CUDA_VISIBLE_DEVICES'] = os.environ['LOCAL_RANK']"
     body = "hvd.init()\nassert train(hvd.device(), 'run').index == 0\nassert hvd.size() == 2"

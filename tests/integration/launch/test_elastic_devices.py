@@ -63,6 +63,7 @@ def finished(out: str) -> list[int]:
     return sorted(map(int, re.findall(r"\[(\d+)\] done", out)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "comm", "moment"),
     [

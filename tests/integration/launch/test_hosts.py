@@ -124,6 +124,7 @@ def test_a_number_of_hosts_without_room_is_refused() -> None:
         Hosts(0)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("two")
 def test_the_benchmark_between_nodes_prints_its_table(tmp_path: Path) -> None:
     result = tmp_path / "results.json"

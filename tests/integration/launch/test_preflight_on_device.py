@@ -20,6 +20,7 @@ main(["preflight", "--ranks=3", "--gpus=1", "--ignore=bandwidth", "--script=trai
 """
 
 
+@pytest.mark.slow
 def test_three_nodes_reduce_in_device_memory(
     tmp_path: Path, on_accelerator: dict[str, str]
 ) -> None:

@@ -50,6 +50,7 @@ def chosen(*options):
     return row
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bandwidth", ["100Gbit", pytest.param("3200Gbit", marks=pytest.mark.slow)])
 def test_the_job_accepts_the_printed_command_which_keeps_the_global_batch(config, bandwidth):
     said = plan("--model", config, *CLUSTER, "--bandwidth", bandwidth, "--batch", "2").stdout

@@ -83,7 +83,9 @@ SPECS = [
 ]
 
 
-@pytest.mark.parametrize("size", [1, 2, 3, 4])
+@pytest.mark.parametrize(
+    "size", [1, 3, *(pytest.param(size, marks=pytest.mark.slow) for size in (2, 4))]
+)
 @pytest.mark.parametrize("spec", SPECS)
 def test_residuals_are_as_before(spec: str, size: int) -> None:
     """Also where everything is sent: the guard suspends compression in steps 2 and 3."""
