@@ -215,10 +215,10 @@ class Process:
         output = self._log.read_text(errors="replace")[-20_000:]
         cause = self._fault or f"the session ended with exit code {code}"
         text = f"{cause}\n\nThe end of {self._log}:\n{output}"
-        is_expected = code in (0, pytest.ExitCode.NO_TESTS_COLLECTED) or (
-            code == pytest.ExitCode.TESTS_FAILED and self._has_failure
+        is_expected = code == 0 or (code == pytest.ExitCode.TESTS_FAILED and self._has_failure)
+        is_complete = len(self._collected) == self._size and (
+            self._config.option.collectonly or not self.pending
         )
-        is_complete = self._collected and (self._config.option.collectonly or not self.pending)
         if self.pending and self.pending[0] in self._started:
             self.was_ended_by_test = True
             yield [failure(self.pending.popleft(), text)]

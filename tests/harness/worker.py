@@ -4,12 +4,15 @@ import json
 import os
 import time
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import pytest
-from pytest_timeout import Settings
 
 from harness.declarations import Configuration
 from harness.plan import Selection
+
+if TYPE_CHECKING:
+    from pytest_timeout import Settings
 
 #: Seconds that the other ranks get to report a failure of their own before the job ends.
 GRACE = 1.0
@@ -57,7 +60,12 @@ class Worker:
     def pytest_collection_finish(self, session: pytest.Session) -> None:
         self._send("collected", [item.nodeid for item in session.items])
 
-    def pytest_timeout_set_timer(self, settings: Settings) -> None:
+    def pytest_sessionfinish(self, session: pytest.Session) -> None:
+        if session.exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED:
+            # Otherwise mpirun would end the other ranks before they have reported.
+            session.exitstatus = pytest.ExitCode.OK
+
+    def pytest_timeout_set_timer(self, settings: "Settings") -> None:
         self._send("timeout", settings.timeout)
 
     def pytest_runtest_logstart(self, nodeid: str) -> None:

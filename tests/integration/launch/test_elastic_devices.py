@@ -68,10 +68,10 @@ def finished(out: str) -> list[int]:
     ("options", "comm", "moment"),
     [
         ({"compression": "int8", "groups": 3}, "auto", "backward"),
-        pytest.param({"compression": "topk", "groups": 3}, "auto", "vote", marks=SLOW),
-        pytest.param({"compression": "powersgd", "groups": 3}, "auto", "vote", marks=SLOW),
-        pytest.param({"strategy": "diloco:every=2"}, "auto", "vote", marks=SLOW),
-        pytest.param({"compression": "int8", "groups": 3}, "tcp", "vote", marks=SLOW),
+        ({"compression": "topk", "groups": 3}, "auto", "vote"),
+        ({"compression": "powersgd", "groups": 3}, "auto", "vote"),
+        ({"strategy": "diloco:every=2"}, "auto", "vote"),
+        ({"compression": "int8", "groups": 3}, "tcp", "vote"),
     ],
     ids=str,
 )
