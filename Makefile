@@ -35,7 +35,9 @@ ON_MOCK_GPUS := tests/support/mock_gpus/run.sh $(CUDA_PYTHON)
 RECIPE := setup.cfg pyproject.toml Makefile tests/constraints.txt
 
 .DEFAULT_GOAL := help
+ifndef IN_PARALLEL
 .NOTPARALLEL:
+endif
 .DELETE_ON_ERROR:
 .PHONY: help demo doctor venv horovod mock-gpus components test test-system test-all test-gpu \
         lint docs bench clean distclean
@@ -93,6 +95,8 @@ horovod: .venv/stamp-all
 .venv-cuda/stamp: $(RECIPE)
 	"$(PYTHON3)" -m venv .venv-cuda
 	sed 's/^torch==.*/torch==2.14.1/' tests/constraints.txt > .venv-cuda/constraints.txt
+	@# Meanwhile the pip of .venv may be writing this project's metadata.
+	$(CUDA_PIP) torch
 	$(CUDA_PIP) -e '.[torch,mpi,jobs,kernels,lightning,transformers]' \
 	    hypothesis keras peft pytest pytest-timeout
 	@touch $@
@@ -115,15 +119,20 @@ $(EXTERNAL)/trackers/stamp: .venv/stamp-all tests/external/requirements.txt
 	$(PIP) --no-deps --target $(EXTERNAL)/trackers -r tests/external/requirements.txt
 	@mkdir -p $(@D) && touch $@
 
-# pip and the compiler use one core each, so the two environments are prepared side by side. Each
-# step is tried even if another has failed.
+OPEN_MPI_4 := $(EXTERNAL)/open-mpi-4/bin/mpiexec
+$(OPEN_MPI_4): | .venv/stamp-python
+	timeout 600 micromamba create -qy -p "$$PWD/$(EXTERNAL)/open-mpi-4" --override-channels \
+	    -c conda-forge openmpi=4.1.6
+
+.venv/stamp-simulator: .venv/stamp-all
+	$(PYTHON) tests/support/simulator/build.py
+	@touch $@
+
+# pip and the compiler use one core each, so two steps run at a time.
 components:
-	@$(MAKE) -k mock-gpus $(ECOSYSTEM)/stamp & cuda=$$!; code=0; \
-	$(MAKE) -k horovod $(EXTERNAL)/trackers/stamp || code=1; \
-	$(PYTHON) tests/support/simulator/build.py || code=1; \
-	tests/external/open_mpi_4.sh "$$PWD/$(EXTERNAL)/open-mpi-4" || code=1; \
-	tests/cluster/packages.sh || code=1; \
-	wait $$cuda && exit $$code
+	-tests/cluster/packages.sh
+	$(MAKE) --no-print-directory -k -j2 IN_PARALLEL=1 horovod mock-gpus .venv/stamp-simulator \
+	    $(ECOSYSTEM)/stamp $(EXTERNAL)/trackers/stamp $(OPEN_MPI_4)
 
 # --- commands ----------------------------------------------------------------------------------
 

@@ -118,9 +118,7 @@ def test_a_whole_compiled_step(device, feature):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "feature", slow_except(["plain", "int8", "zero-1", "zero-2", "local_sgd"], "plain", "zero-1")
-)
+@pytest.mark.parametrize("feature", ["plain", "int8", "zero-1", "zero-2", "local_sgd"])
 def test_a_compiled_update_has_few_more_graph_breaks_and_stays_compiled(device, feature):
     def run(optimizer, net):
         graphs = []

@@ -250,9 +250,7 @@ def test_the_recompile_limit_is_an_error_and_not_eager_mode(graphs, monkeypatch)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "graphs", [*BACKENDS, pytest.param("inductor", marks=pytest.mark.slow)], indirect=True
-)
+@pytest.mark.parametrize("graphs", [*BACKENDS, "inductor"], indirect=True)
 @pytest.mark.parametrize("layout", ["replicas", "shard", "tensor", "pipeline", "pipeline+tensor"])
 def test_a_compiled_llama_trains_like_an_eager_one_and_resumes_uncompiled(layout, graphs, tmp_path):
     pytest.importorskip("transformers")

@@ -14,7 +14,6 @@ import hpc_dl.torch as hvd
 from hpc_dl.checkpoint import Checkpointer, CheckpointError
 from hpc_dl.errors import OptionError, UnsupportedError
 
-# imports Transformers
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.ranks(2),

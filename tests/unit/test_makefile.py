@@ -113,7 +113,7 @@ def test_the_core_suite_installs_less_than_the_others(folder: Path) -> None:
 def test_a_suite_fails_with_lint_or_tests_but_not_with_a_component(folder, target, failing):
     """No component can be installed in this folder. Its tests report that."""
     (folder / "python.sh").write_text(f'case "$*" in *{failing}*) exit 1;; esac')
-    done = make(prepared(folder), target, "PYTHON=sh python.sh", "PYTHON3=false")
+    done = make(prepared(folder), target, "PYTHON=sh python.sh", "PYTHON3=false", "OPEN_MPI_4=")
     assert (done.returncode == 0) == (failing == "nothing"), done.stderr
 
 

@@ -8,7 +8,6 @@ from launches import TIMEOUT, Launch
 
 pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun"), pytest.mark.accelerator]
 
-SLOW = pytest.mark.slow
 #: Trains the same model on the accelerator and on the CPU.
 TRAINING = """
 import signal
@@ -167,7 +166,7 @@ print("done", flush=True)
     assert finished(done.out) == [0, 2]
 
 
-@SLOW
+@pytest.mark.slow
 def test_parameter_servers_accept_a_model_on_the_device(launch_on_device: Launch) -> None:
     script = f"""{TRAINING}
 served, plain = Training(device, strategy="parameter_server"), Training(device)

@@ -51,7 +51,7 @@ def chosen(*options):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("bandwidth", ["100Gbit", pytest.param("3200Gbit", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("bandwidth", ["100Gbit", "3200Gbit"])
 def test_the_job_accepts_the_printed_command_which_keeps_the_global_batch(config, bandwidth):
     said = plan("--model", config, *CLUSTER, "--bandwidth", bandwidth, "--batch", "2").stdout
     assert "70.6B parameters in 80 layers" in said
