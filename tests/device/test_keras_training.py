@@ -13,11 +13,11 @@ from hpc_dl.sync import chunks
 from hpc_dl.sync.rank_state import CHOICE_KEY
 from hpc_dl.sync.zero import partition as division
 
-# Keras' own variables on torch, with NumPy 2.
 pytestmark = [
     pytest.mark.system,
     pytest.mark.ranks(2, backend="torch", device="sim"),
     pytest.mark.ranks(2, backend="torch", device=("mock", "gpu"), suite="slow"),
+    # Keras' own variables on torch, with NumPy 2.
     pytest.mark.filterwarnings("ignore:__array__ implementation:DeprecationWarning"),
 ]
 

@@ -12,7 +12,6 @@ from hpc_dl.checkpoint.parts import part_of
 from hpc_dl.compress import unchecked
 from hpc_dl.world import current
 
-# Keras' own variables on torch, with NumPy 2.
 pytestmark = [
     pytest.mark.system,
     pytest.mark.ranks(2, backend="tensorflow"),
@@ -22,6 +21,7 @@ pytestmark = [
     pytest.mark.ranks(2, backend="torch", device="sim"),
     pytest.mark.ranks(2, backend="torch", device=("mock", "gpu"), suite="slow"),
     pytest.mark.ranks(2, backend="tensorflow", device="gpu"),
+    # Keras' own variables on torch, with NumPy 2.
     pytest.mark.filterwarnings("ignore:__array__ implementation:DeprecationWarning"),
 ]
 

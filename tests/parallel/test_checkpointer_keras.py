@@ -14,7 +14,6 @@ from hpc_dl.checkpoint.store import Store
 from hpc_dl.checkpoint.tracked import TrackedObjects
 from hpc_dl.sync.zero import partition as division
 
-# Keras' own variables on torch, with NumPy 2.
 pytestmark = [
     pytest.mark.ranks(2, backend="tensorflow"),
     pytest.mark.ranks(2, backend="torch", suite="system"),
@@ -24,6 +23,7 @@ pytestmark = [
     pytest.mark.ranks(2, backend="torch", device="sim", suite="system"),
     pytest.mark.ranks(2, backend="torch", device=("mock", "gpu"), suite="slow"),
     pytest.mark.ranks(2, backend="tensorflow", device="gpu"),
+    # Keras' own variables on torch, with NumPy 2.
     pytest.mark.filterwarnings("ignore:__array__ implementation:DeprecationWarning"),
 ]
 

@@ -15,13 +15,13 @@ from hpc_dl.sync.exchange import make_exchange
 from hpc_dl.testing.same import assert_same_bytes
 from hpc_dl.world import current
 
-# Keras' own variables on torch, with NumPy 2.
 pytestmark = [
     pytest.mark.system,
     pytest.mark.ranks(2, backend=("tensorflow", "torch")),
     pytest.mark.ranks(1, 3, backend=("tensorflow", "torch"), suite="slow"),
     pytest.mark.ranks(1, 2, 3, comm="horovod", backend=("tensorflow", "torch"), suite="slow"),
     pytest.mark.ranks(2, backend="tensorflow", device="gpu"),
+    # Keras' own variables on torch, with NumPy 2.
     pytest.mark.filterwarnings("ignore:__array__ implementation:DeprecationWarning"),
 ]
 

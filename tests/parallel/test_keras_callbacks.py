@@ -16,7 +16,6 @@ from hpc_dl.observe import read_metrics
 from hpc_dl.observe.heartbeat import read_run_position
 from hpc_dl.world import reports
 
-# Keras' own variables on torch, with NumPy 2.
 pytestmark = [
     pytest.mark.ranks(2, backend="tensorflow"),
     pytest.mark.ranks(2, backend="torch", suite="system"),
@@ -24,6 +23,7 @@ pytestmark = [
     pytest.mark.ranks(1, 3, backend=("tensorflow", "torch"), suite="slow"),
     pytest.mark.ranks(1, 2, 3, comm="horovod", backend=("tensorflow", "torch"), suite="slow"),
     pytest.mark.ranks(2, backend="tensorflow", device="gpu"),
+    # Keras' own variables on torch, with NumPy 2.
     pytest.mark.filterwarnings("ignore:__array__ implementation:DeprecationWarning"),
 ]
 

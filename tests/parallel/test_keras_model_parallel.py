@@ -19,12 +19,12 @@ if not hasattr(keras.src.backend.distribution_lib, "DTensorLayout"):
 
 import torch.distributed as dist
 
-# Keras' own variables on torch, with NumPy 2.
 pytestmark = [
     pytest.mark.system,
     pytest.mark.ranks(2, backend="torch"),
     pytest.mark.ranks(1, 3, backend="torch", suite="slow"),
     pytest.mark.ranks(1, 2, 3, comm="horovod", backend="torch", suite="slow"),
+    # Keras' own variables on torch, with NumPy 2.
     pytest.mark.filterwarnings("ignore:__array__ implementation:DeprecationWarning"),
 ]
 

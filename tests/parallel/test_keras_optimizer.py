@@ -26,7 +26,6 @@ from hpc_dl.compress import Auto, only, policy_of
 from hpc_dl.errors import MismatchError, OptionError, ReplicaDivergenceError, UnsupportedError
 from hpc_dl.keras.backend import to_numpy
 
-# Keras' own variables on torch, with NumPy 2.
 pytestmark = [
     pytest.mark.ranks(2, backend="tensorflow"),
     pytest.mark.ranks(2, backend="torch", suite="system"),
@@ -35,6 +34,7 @@ pytestmark = [
     pytest.mark.ranks(2, comm="horovod", backend="tensorflow", suite="system"),
     pytest.mark.ranks(1, 2, 3, comm="horovod", backend=("tensorflow", "torch"), suite="slow"),
     pytest.mark.ranks(2, backend="tensorflow", device="gpu"),
+    # Keras' own variables on torch, with NumPy 2.
     pytest.mark.filterwarnings("ignore:__array__ implementation:DeprecationWarning"),
 ]
 

@@ -9,12 +9,12 @@ from keras_training import batch, equal_on_all_ranks, furthest, model, shard
 
 import hpc_dl.keras as hvd
 
-# Keras' own variables on torch, with NumPy 2.
 pytestmark = [
     pytest.mark.system,
     pytest.mark.ranks(2, backend="torch"),
     pytest.mark.ranks(1, 3, backend="torch", suite="slow"),
     pytest.mark.ranks(1, 2, 3, comm="horovod", backend="torch", suite="slow"),
+    # Keras' own variables on torch, with NumPy 2.
     pytest.mark.filterwarnings("ignore:__array__ implementation:DeprecationWarning"),
 ]
 

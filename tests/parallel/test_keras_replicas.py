@@ -12,7 +12,6 @@ import hpc_dl.keras as hvd
 from hpc_dl.errors import MismatchError, OptionError, UnsupportedError
 from hpc_dl.keras.backend import to_numpy
 
-# Keras' own variables on torch, with NumPy 2.
 pytestmark = [
     pytest.mark.system,
     pytest.mark.ranks(2, backend="tensorflow"),
@@ -21,6 +20,7 @@ pytestmark = [
     pytest.mark.ranks(1, 3, backend=("tensorflow", "torch"), suite="slow"),
     pytest.mark.ranks(1, 2, 3, comm="horovod", backend=("tensorflow", "torch"), suite="slow"),
     pytest.mark.ranks(2, backend="tensorflow", device="gpu"),
+    # Keras' own variables on torch, with NumPy 2.
     pytest.mark.filterwarnings("ignore:__array__ implementation:DeprecationWarning"),
 ]
 

@@ -28,7 +28,6 @@ from hpc_dl.sync.zero import partition as division
 from hpc_dl.sync.zero import reduce_scatter as row_reduction
 from hpc_dl.world import current
 
-# Keras' own variables on torch, with NumPy 2.
 pytestmark = [
     pytest.mark.system,
     pytest.mark.ranks(2, backend=("tensorflow", "torch")),
@@ -36,6 +35,7 @@ pytestmark = [
     pytest.mark.ranks(1, 2, 3, comm="horovod", backend=("tensorflow", "torch"), suite="slow"),
     pytest.mark.ranks(2, backend="torch", device=("sim", "mock", "gpu"), suite="slow"),
     pytest.mark.ranks(2, backend="tensorflow", device="gpu"),
+    # Keras' own variables on torch, with NumPy 2.
     pytest.mark.filterwarnings("ignore:__array__ implementation:DeprecationWarning"),
 ]
 

@@ -13,13 +13,13 @@ from hpc_dl.core.keras_api import build_optimizer, keras_version, optimizer_vari
 from hpc_dl.core.launcher_env import AS_HOROVOD
 from hpc_dl.errors import MismatchError, OptionError, UnsupportedError
 
-# Keras 2 warns of its own files and of NumPy's changes.
 pytestmark = [
     pytest.mark.system,
     pytest.mark.ranks(2, backend="tensorflow"),
     pytest.mark.ranks(1, 3, backend="tensorflow", suite="slow"),
     pytest.mark.ranks(1, 2, 3, comm="horovod", backend="tensorflow", suite="slow"),
     pytest.mark.ranks(2, backend="tensorflow", device="gpu"),
+    # Keras 2 warns of its own files and of NumPy's changes.
     pytest.mark.filterwarnings("ignore::UserWarning", "ignore::DeprecationWarning"),
 ]
 

@@ -14,12 +14,12 @@ from hpc_dl.torch import strategies
 from hpc_dl.torch.sync import buckets
 from hpc_dl.torch.zero import reduction
 
-# torch.compile causes these itself.
 pytestmark = [
     pytest.mark.system,
     pytest.mark.ranks(2),
     pytest.mark.ranks(1, 3, suite="slow"),
     pytest.mark.ranks(1, 2, 3, comm="horovod", suite="slow"),
+    # torch.compile causes these itself.
     pytest.mark.filterwarnings(
         "ignore:.*torch.jit.script_method:DeprecationWarning",
         "ignore:The .grad attribute of a Tensor",

@@ -10,13 +10,13 @@ import hpc_dl.torch as hvd
 from hpc_dl.checkpoint import Checkpointer
 from hpc_dl.errors import OptionError, UnsupportedError
 
-# Dynamo hides these of its own warnings, but not if they are errors.
 pytestmark = [
     pytest.mark.system,
     pytest.mark.ranks(4, suite="slow"),
     pytest.mark.ranks(2),
     pytest.mark.ranks(1, 3, suite="slow"),
     pytest.mark.ranks(1, 2, 3, comm="horovod", suite="slow"),
+    # Dynamo hides these of its own warnings, but not if they are errors.
     pytest.mark.filterwarnings(
         "ignore:The .grad attribute of a Tensor", "ignore::DeprecationWarning:torch"
     ),

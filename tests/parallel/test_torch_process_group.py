@@ -11,11 +11,11 @@ from torch.nn.parallel import DistributedDataParallel
 
 import hpc_dl.torch as hvd
 
-# The names before torch 2.13, which scripts have.
 pytestmark = [
     pytest.mark.system,
     pytest.mark.ranks(2),
     pytest.mark.ranks(1, 3, suite="slow"),
+    # The names before torch 2.13, which scripts have.
     pytest.mark.filterwarnings("ignore:.*is deprecated:FutureWarning"),
 ]
 
