@@ -87,3 +87,11 @@ def no_timer_ends_a_later_test() -> Iterator[None]:
         yield
     has_failed, shutdown._has_failed = shutdown.has_failed(), False
     assert not has_failed, "this test has begun the shutdown of a failed rank"
+
+
+@pytest.fixture(autouse=True)
+def later_tests_can_compile() -> Iterator[None]:
+    """Ranks that are threads share the compiler's stance, and may restore it in the wrong order."""
+    yield
+    if "torch._dynamo" in sys.modules:
+        sys.modules["torch._dynamo"].set_stance("default")
