@@ -110,7 +110,7 @@ def pytest_sessionstart(session: pytest.Session) -> None:
 def pytest_report_header(config: pytest.Config) -> list[str]:
     if _SELECTION not in config.stash:
         return []
-    suite = config.stash[_SELECTION].suite or "every test of these files, including slow ones"
+    suite = config.stash[_SELECTION].suite or "the named tests, including slow ones"
     return [f"suite: {suite} (--suite={'|'.join(CHOICES)})"]
 
 

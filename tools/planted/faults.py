@@ -156,7 +156,7 @@ FAULTS = (
         "hpc_dl/strategies/server/shard.py",
         "self._next[worker] = push.number + 1",
         "self._next[worker] = push.number",
-        "unit/strategies/test_servers.py",
+        "unit/strategies/test_staleness.py",
     ),
     Fault(
         "guard that never looks",
@@ -184,7 +184,7 @@ FAULTS = (
         "hpc_dl/checkpoint/store.py",
         "if found.xxh3 != record.xxh3:",
         "if found.bytes != record.bytes:",
-        "unit/checkpoint/test_store.py",
+        "unit/checkpoint/test_checkpointer.py unit/checkpoint/test_cli.py",
     ),
     Fault(
         "parity of the wrong kind",
@@ -240,7 +240,7 @@ FAULTS = (
         "jobs/training/options.py",
         "return options.lr * (size if options.shares_gradients else 1)",
         "return options.lr",
-        "unit/jobs/test_options.py unit/cli/test_compress.py",
+        "unit/jobs/test_options.py",
     ),
     Fault(
         "root forgotten",
