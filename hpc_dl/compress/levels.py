@@ -5,6 +5,11 @@ L1 cache, and their loops have no branches. They find its range on integers that
 floats, since compilers vectorize only integer maxima. Values are measured from the midpoint rather
 than from one end, so no difference overflows. A byte holds values that are ``part`` apart, so
 packing needs no shuffle.
+
+If a block's range includes zero, its levels are shifted by up to half a step, so that one of them,
+the zero point, decodes to exactly zero. Otherwise Adam would turn the rounding error of an unused
+embedding into a full-sized update. Stochastic rounding is unbiased only between two levels, so it
+leaves half a step of room for that shift at each end.
 """
 
 
@@ -18,7 +23,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hpc_dl.compress.base import Bytes, Floats, FusedCodec, Unit
-from hpc_dl.compress.numerics import FLOAT32_MAX, LANES, LIMIT, TINY, ordered_sum
+from hpc_dl.compress.numerics import FLOAT32_MAX, INFINITE_FROM, LANES, LIMIT, TINY, ordered_sum
 from hpc_dl.compress.random import uniform, uniform_of
 from hpc_dl.core.compiled import Kernel
 from hpc_dl.errors import OptionError
@@ -125,8 +130,8 @@ class Int8(MinMaxLevels):
     """Quantize to 256 levels between the minimum and the maximum of each ``block`` values.
 
     Rounds to the nearest level, or with ``stochastic`` up or down at random, which is unbiased.
-    Markov et al., "CGX: adaptive system support for communication-efficient deep learning",
-    Middleware 2022.
+    Zeros stay zero. Markov et al., "CGX: adaptive system support for communication-efficient deep
+    learning", Middleware 2022.
     """
 
     block: int = 1024
@@ -147,7 +152,7 @@ class Int4(MinMaxLevels):
     """Quantize to 16 levels between the minimum and the maximum of each ``block`` values.
 
     At four bits, rounding to the nearest level needs error feedback; ``stochastic`` rounding is
-    unbiased and needs none. Markov et al., Middleware 2022.
+    unbiased and needs none. Zeros stay zero. Markov et al., Middleware 2022.
     """
 
     block: int = 1024
@@ -244,10 +249,13 @@ def _encode(
         ends[0] = low ^ ((low >> np.int32(31)) & _MAGNITUDE)
         ends[1] = high ^ ((high >> np.int32(31)) & _MAGNITUDE)
         least, largest = max(bounds[0], -LIMIT), min(bounds[1], LIMIT)
-        middle, reach = _NOTHING, half
+        middle, reach, shifted = _NOTHING, half, False
         if kind == MIN_MAX:
             middle = largest * _HALF + least * _HALF
-            step = (largest * _HALF - least * _HALF) / half
+            radius = largest * _HALF - least * _HALF
+            # Near the largest float32, a shifted level could overflow.
+            shifted = least <= 0 <= largest and radius < INFINITE_FROM
+            step = radius / (half - _HALF if shifted and random else half)
         else:
             largest = max(largest, -least)
             step = largest / half
@@ -276,6 +284,10 @@ def _encode(
             inverse = _ONE / step
         else:
             step = _NOTHING
+        origin, origin_code = middle, half
+        if shifted:
+            origin, origin_code = _NOTHING, np.rint(half - middle * inverse)
+            middle = step * (half - origin_code)
         middles[number], steps[number] = middle, step
 
         if random:
@@ -283,7 +295,7 @@ def _encode(
                 draws[i] = uniform_of(key, start + i)
         bottom, top = half - reach, half + reach
         for i in range(count):
-            v = (values[i] - middle) * inverse + half
+            v = (values[i] - origin) * inverse + origin_code
             v = min(max(v, bottom), top)
             floor = np.int32(v)
             coded[i] = floor + (draws[i] < v - np.float32(floor))
@@ -309,14 +321,18 @@ def _order(words: NDArray[np.int32]) -> NDArray[np.int32]:
     return words ^ ((words >> 31) & _MAGNITUDE)
 
 
-def _range(values: Floats, kind: int, half: np.float32) -> tuple[np.float32, ...]:
-    """Return a block's midpoint, its step size, and the number of finite levels on each side."""
+def _range(
+    values: Floats, kind: int, half: np.float32, random: bool
+) -> tuple[np.float32, np.float32, np.float32, bool]:
+    """Return a block's midpoint, step size, finite levels per side, and whether to shift them."""
     places = _order(values.view(np.int32))
     ends = _order(np.array([places.min(), places.max()], np.int32)).view(np.float32)
     least, largest = max(ends[0], -LIMIT), min(ends[1], LIMIT)
     if kind == MIN_MAX:
         middle = largest * _HALF + least * _HALF
-        return middle, (largest * _HALF - least * _HALF) / half, half
+        radius = largest * _HALF - least * _HALF
+        shifted = least <= 0 <= largest and radius < INFINITE_FROM
+        return middle, radius / (half - _HALF if shifted and random else half), half, shifted
     largest = max(largest, -least)
     step, reach = largest / half, half
     if kind == L2 and step > TINY:
@@ -324,7 +340,7 @@ def _range(values: Floats, kind: int, half: np.float32) -> tuple[np.float32, ...
         step = LIMIT if ratio > _ONE and largest > LIMIT / ratio else largest * ratio
         if step > _ONE:  # Otherwise all levels are finite, and the quotient would overflow.
             reach = min(half, np.floor(FLOAT32_MAX / step))
-    return _NOTHING, step, reach
+    return _NOTHING, step, reach, False
 
 
 def _encode_reference(
@@ -347,12 +363,16 @@ def _encode_reference(
     for number in range(len(steps)):
         start = number * block
         values = (residual if use_residual else x)[start : start + block]
-        middle, step, reach = _range(values, kind, half)
+        middle, step, reach, shifted = _range(values, kind, half, random)
         inverse = _ONE / step if step > TINY else _NOTHING
         step = step if step > TINY else _NOTHING
+        origin, origin_code = middle, half
+        if shifted:
+            origin, origin_code = _NOTHING, np.rint(half - middle * inverse)
+            middle = step * (half - origin_code)
         middles[number], steps[number] = middle, step
         draws = uniform(int(key), len(values), start) if random else _HALF
-        v = (values - middle) * inverse + half
+        v = (values - origin) * inverse + origin_code
         v = np.clip(v, half - reach, half + reach)
         coded = (np.floor(v) + (draws < v - np.floor(v))).astype(np.uint8)
         if use_residual:

@@ -21,12 +21,13 @@ from hpc_dl.compress.device.base import (
 from hpc_dl.compress.fp8 import LARGEST_E4M3, Float8
 from hpc_dl.compress.levels import L2, MIN_MAX, Levels
 from hpc_dl.compress.natural import SMALLEST
-from hpc_dl.compress.numerics import FLOAT32_MAX, LIMIT, TINY
+from hpc_dl.compress.numerics import FLOAT32_MAX, INFINITE_FROM, LIMIT, TINY
 from hpc_dl.compress.residual import BLOCK as RESIDUAL_BLOCK
 from hpc_dl.compress.residual import Residual
 from hpc_dl.compress.signs import BLOCK
 
 _LIMIT = float(LIMIT)
+_INFINITE_FROM = float(INFINITE_FROM)
 _TINY = float(TINY)
 _LARGEST = float(FLOAT32_MAX)
 _MAGNITUDE = 0x7FFFFFFF
@@ -50,12 +51,18 @@ class DeviceLevels(DeviceCodec):
         drawn = draws.view(-1)
         for rows in blocks_of(values, self.block):
             count = rows.numel()
-            middle, step, reach = self._range(rows)
+            middle, step, reach, shifted = self._range(rows)
             inverse = torch.where(step > _TINY, divide(1.0, step), 0.0)
             step = torch.where(step > _TINY, step, 0.0)
-            v = (rows - middle[:, None]).mul_(inverse[:, None]).add_(self._half)
-            ends = self._half - reach[:, None], self._half + reach[:, None]
-            v = torch.minimum(torch.maximum(v, ends[0]), ends[1])
+            if shifted is None:
+                v = (rows * inverse[:, None]).add_(self._half)
+            else:
+                origin = middle.masked_fill(shifted, 0.0)
+                zero_point = (self._half - middle * inverse).round_()
+                origin_code = torch.where(shifted, zero_point, self._half)
+                middle = torch.where(shifted, step * (self._half - zero_point), middle)
+                v = (rows - origin[:, None]).mul_(inverse[:, None]).add_(origin_code[:, None])
+            v.clamp_(self._half - reach[:, None], self._half + reach[:, None])
             floor = v.floor()
             if self.random:
                 bound = drawn[:count].view_as(rows).to(torch.float32).mul_(2.0**-24)
@@ -70,16 +77,24 @@ class DeviceLevels(DeviceCodec):
         kinds = [middles, steps] if self._has_middle else [steps]
         return Encoded(torch.stack([torch.cat(kind) for kind in kinds]), torch.cat(codes))
 
-    def _range(self, rows: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
-        """Return each block's midpoint, its step size, and the number of levels on each side."""
+    def _range(
+        self, rows: torch.Tensor
+    ) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor, torch.Tensor | None]:
+        """Return each block's midpoint, step size, levels per side, and whether to shift them.
+
+        The last is None for symmetric ranges, whose middle level is already zero.
+        """
         # Compare as integers, since torch does not define the order of -0.0 and 0.0.
         places = _order(rows.view(torch.int32))
         least = _order(places.amin(1)).view(torch.float32).clamp(min=-_LIMIT)
         largest = _order(places.amax(1)).view(torch.float32).clamp(max=_LIMIT)
         if self._kind == MIN_MAX:
-            middle = largest * 0.5 + least * 0.5
-            step = divide(largest * 0.5 - least * 0.5, self._half)
-            return middle, step, torch.full_like(step, self._half)
+            high, low = largest * 0.5, least * 0.5
+            radius = high - low
+            shifted = (least <= 0) & (largest >= 0) & (radius < _INFINITE_FROM)
+            reach = torch.full_like(radius, self._half)
+            covered = reach.masked_fill(shifted, self._half - 0.5) if self.random else reach
+            return high + low, divide(radius, covered), reach, shifted
         largest = torch.maximum(largest, -least)
         step = divide(largest, self._half)
         reach = torch.full_like(step, self._half)
@@ -91,7 +106,7 @@ class DeviceLevels(DeviceCodec):
             within = divide(_LARGEST, wide).floor().clamp(max=self._half)
             reach = torch.where(step > _TINY, within, reach)
             step = torch.where(step > _TINY, wide, step)
-        return torch.zeros_like(step), step, reach
+        return torch.zeros_like(step), step, reach, None
 
     def _pack(self, coded: torch.Tensor) -> torch.Tensor:
         short = -coded.shape[1] % self._per

@@ -228,6 +228,21 @@ class EdgesConformance(Suite):
             for out in first.outs:
                 assert not out.any() or not claims.keeps_zeros
 
+    def test_zero_rows(self, scheme: Scheme, claims: Claims, steps: range) -> None:
+        """Adam turns any error in an unused row of an embedding into a full-sized update."""
+        if not claims.keeps_zero_rows:
+            pytest.skip("not claimed to keep zero rows")
+        table = UNIT.segments[-1]
+
+        def gradients(rank: int, number: int) -> Floats:
+            x = noise()(rank, number)
+            table.of(x)[::3] = 0
+            return x
+
+        for size in self.sizes:
+            for out in self.run(scheme, claims, size, gradients, steps)[0].outs:
+                assert not table.of(out)[::3].any()
+
     def test_zeros_stay_between_parameters(
         self, scheme: Scheme, claims: Claims, steps: range
     ) -> None:

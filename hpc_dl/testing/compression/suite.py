@@ -40,6 +40,8 @@ class Claims(NamedTuple):
     """Largest magnitude that the compressor can represent."""
     wire_is_known: bool = True
     """Whether ``payload_bytes`` is exact for any input."""
+    keeps_zero_rows: bool = False
+    """Whether a row that is zero on all ranks stays exactly zero beside nonzero rows."""
 
 
 def unit_for(*shapes: tuple[int, ...]) -> Unit:

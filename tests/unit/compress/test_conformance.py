@@ -77,10 +77,13 @@ CLAIMS: dict[str, Claims] = {
     "signsgd": Claims(keeps_zeros=False),
     "threshold": Claims(wire_is_known=False),
 }
+#: These have no code for zero, or mix the rows of a matrix.
+FILL_ZERO_ROWS = {"signsgd", "onebit", "powersgd", "sketch", "demo"}
 
 
 def claims_of(scheme: Scheme) -> Claims:
     claims = CLAIMS.get(scheme.name, Claims())
+    claims = claims._replace(keeps_zero_rows=scheme.name not in FILL_ZERO_ROWS)
     compressor: Any = scheme.compressor
     if scheme.name == "terngrad" and compressor.clip == 0:
         return claims._replace(unbiased=True)
@@ -198,6 +201,7 @@ BROKEN = [
     (DropsResidual, "test_error_feedback_loses_nothing"),
     (DropsResidual, "test_codec"),
     (DrawsGlobally, "test_global_generators_do_not_change"),
+    (DrawsGlobally, "test_zero_rows"),
     (DrawsGlobally, "test_same_seed_same_bytes"),
     (DrawsGlobally, "test_resumed_run_equals_uninterrupted_run"),
     (UnderstatesBytes, "test_bytes_on_the_wire"),
@@ -218,7 +222,7 @@ def call(kind: type[Compressor], test: str) -> None:
     method = getattr(CompressorConformance(), test)
     values = {
         "scheme": scheme_of(kind()),
-        "claims": Claims(error=0.2, unbiased=True, largest=1e4),
+        "claims": Claims(error=0.2, unbiased=True, largest=1e4, keeps_zero_rows=True),
         "steps": range(4),
         "value": np.nan,
         "at": 1,

@@ -93,5 +93,5 @@ def test_a_mistake_is_named(base: type, part: str, wrong: Any, message: str) -> 
 
 def test_small_steps_do_not_overflow_without_numba() -> None:
     with warnings.catch_warnings(action="error"):
-        _, _, reach = levels._range(np.float32([1e-3, -2e-3]), levels.L2, np.float32(7))
+        _, _, reach, _ = levels._range(np.float32([1e-3, -2e-3]), levels.L2, np.float32(7), True)
     assert reach == 7

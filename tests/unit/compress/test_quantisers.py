@@ -171,7 +171,7 @@ def test_min_max_levels_err_by_at_most_a_step(spec: str, block: int, x: Floats, 
     codec = _codec(spec)
     values = _decoded(codec, codec.encode(x, key), len(x)).astype(np.float64)
     wide = x.astype(np.float64)
-    steps = 255 if spec.startswith("int8") else 15
+    steps = (255 if spec.startswith("int8") else 15) - ("stochastic" in spec)
     for part in _blocks(x, block):
         step = np.ptp(wide[part]) / steps * (1 if "stochastic" in spec else 0.5)
         # Rounding of float32; denormals; and the largest numbers stay below 3.4e38.
@@ -236,7 +236,7 @@ def _steps(spec: str, x: Floats) -> Floats:
         return steps
     for part in _blocks(x, codec.align):
         if spec.startswith("int"):
-            steps[part] = np.ptp(x[part]) / (255 if spec.startswith("int8") else 15)
+            steps[part] = np.ptp(x[part]) / (254 if spec.startswith("int8") else 14)
         else:
             norm = np.linalg.norm(x[part], 2 if "l2" in spec else np.inf)
             steps[part] = norm / _positive(spec)
@@ -257,8 +257,7 @@ def test_unbiased(spec: str) -> None:
     spread = _steps(spec, x).astype(np.float64) / 2 / np.sqrt(count)
     assert (np.abs(error) <= 6 * spread + 1e-6).all()
     assert abs(error.sum()) <= 6 * np.linalg.norm(spread) + 1e-4
-    if not spec.startswith("int"):
-        assert not draws[:, 20:30].any()
+    assert not draws[:, 20:30].any()
 
 
 @pytest.mark.parametrize("spec", RANDOM)
@@ -283,8 +282,12 @@ def test_fp8_rounds_like_ml_dtypes() -> None:
 
 @pytest.mark.parametrize("spec", SPECS)
 def test_zeros_stay_zeros(spec: str) -> None:
-    codec, x = _codec(spec), np.zeros(1500, np.float32)
-    assert not _decoded(codec, codec.encode(x, 3), len(x)).any()
+    codec = _codec(spec)
+    for kind in ("zero", "normal", "constant", "denormal", "tiny", "far"):
+        for sign in (1, -1):
+            x = _values(kind, 1500, 0) * np.float32(sign)
+            x[::3] = 0
+            assert not _decoded(codec, codec.encode(x, 3), len(x))[::3].any(), kind
 
 
 @pytest.mark.parametrize("spec", SPECS[:4])
