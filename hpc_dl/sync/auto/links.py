@@ -60,15 +60,20 @@ def measure_links(comm: Communicator, device: Any = None) -> Links:
     Args:
         device: The ``torch.device`` of the buckets; None for the host.
     """
-    latency = node_rate = 0.0
-    nodes, per_node = comm.cross_size, comm.local_size
-    if per_node > 1:
-        node = comm if nodes == 1 else comm.split(comm.cross_rank)
-        assert node is not None
-        # By the bytes of the buffer; see ``network_of_link``.
-        node_rate = slowest(comm, _seconds_per_byte(node, device))[0]
-        if node is not comm:
-            node.close()
+    # `cross_size` counts only the nodes that have this local rank.
+    nodes = int(slowest(comm, comm.cross_size)[0])
+    per_node, node_rate = 1.0, 0.0
+    if comm.size > nodes:
+        # Only the first node is measured. Horovod would register each node's process set on all
+        # ranks, and visit all sets in every cycle for the rest of the job.
+        is_first = comm.cross_rank == 0 and comm.cross_size == nodes
+        node = comm if nodes == 1 else comm.split(0 if is_first else None)
+        if node is not None:
+            # By the bytes of the buffer; see ``network_of_link``.
+            per_node, node_rate = node.size, _seconds_per_byte(node, device)
+            if node is not comm:
+                node.close()
+        per_node, node_rate = slowest(comm, per_node, node_rate)
     if nodes == 1:
         return Links(0.0, 0.0, _inverse(node_rate, 2 * (per_node - 1) / per_node))
     latency = _seconds_of_small_collective(comm, device) / rounds(nodes)
