@@ -33,6 +33,10 @@ class Residual(ABC):
     def store(self, values: Floats) -> None:
         """Store these values, taking ownership of the array."""
 
+    def rescale(self, factor: float) -> None:
+        """Multiply the values by a positive factor."""
+        self.store(self.load() * np.float32(factor))
+
     @property
     @abstractmethod
     def nbytes(self) -> int:
@@ -106,6 +110,10 @@ class Int8Residual(Residual):
     def store(self, values: Floats) -> None:
         """Round to the nearest step."""
         encode(values, self._scales, self._levels)
+
+    def rescale(self, factor: float) -> None:
+        """Multiply the scales, so that no value is rounded again."""
+        self._scales *= np.float32(factor)
 
     @property
     def nbytes(self) -> int:

@@ -141,6 +141,11 @@ class BucketCompression:
 
     # --- state ----------------------------------------------------------------------
 
+    def rescale(self, factor: Any) -> None:
+        """Follow a change of the loss scale, between two steps; see ``Exchange.rescale``."""
+        for exchange in self._exchanges.values():
+            exchange.rescale(factor)
+
     def state_dict(self, names: Collection[str] | None = None) -> Saved:
         """Return a copy of the compression state, by parameter.
 

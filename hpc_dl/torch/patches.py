@@ -7,10 +7,12 @@ docs/reference/versions.md lists the versions with which they are tested.
 
 import gc
 import sys
-from collections.abc import Callable, Iterator
+import weakref
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
 from functools import cache, partial, wraps
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import torch
 
@@ -18,6 +20,9 @@ from hpc_dl.core.arrays.gpus import gpu_module, has_streams
 from hpc_dl.core.dynamo import apply_rule, calls_user_code
 from hpc_dl.core.patches import apply_dynamo_rules, run_final_callbacks
 from hpc_dl.core.patching import patch
+
+if TYPE_CHECKING:
+    from hpc_dl.sync.optimizer_compression import OptimizerCompression
 
 F = TypeVar("F", bound=Callable[..., Any])
 T = TypeVar("T")
@@ -244,6 +249,69 @@ def is_read_by_scaler() -> bool:
     """Return whether a ``GradScaler`` is reading the calling property."""
     reader: str = sys._getframe(2).f_globals.get("__name__", "")
     return reader.endswith("grad_scaler")
+
+
+@dataclass
+class _ScaledGradients:
+    """The ids of a compression state's parameters, and the scaler that last stepped them."""
+
+    parameters: frozenset[int]
+    scaler: "weakref.ref[torch.amp.GradScaler] | None" = None
+
+    def belong_to(self, scaler: "torch.amp.GradScaler") -> bool:
+        return self.scaler is not None and self.scaler() is scaler
+
+
+_scaled: "weakref.WeakKeyDictionary[OptimizerCompression, _ScaledGradients]"
+_scaled = weakref.WeakKeyDictionary()
+
+
+def follow_loss_scale(
+    compression: "OptimizerCompression", parameters: Iterable[torch.Tensor]
+) -> None:
+    """Keep a compression state at the scale of the ``GradScaler`` that steps these parameters.
+
+    Gradients are compressed during backward, while they are still scaled. A residual that kept an
+    earlier scale would double in effect with each overflow.
+    """
+    if not compression.policy.is_dense_or_cast:
+        _scaled[compression] = _ScaledGradients(frozenset(map(id, parameters)))
+        _observe_scalers.install()
+
+
+@patch(
+    "torch.amp.grad_scaler",
+    replaces=["GradScaler.step", "GradScaler.update"],
+    reads=["GradScaler._get_scale_async"],
+    feature="residuals that follow the loss scale",
+)
+def _observe_scalers(module: Any) -> None:
+    """Observe every scaler, since it tells neither a skipped optimizer nor a DDP hook its scale."""
+    own_step, own_update = module.GradScaler.step, module.GradScaler.update
+
+    @calls_user_code
+    @wraps(own_step)
+    def step(self: Any, optimizer: Any, *arguments: Any, **options: Any) -> Any:
+        for gradients in _scaled.copy().values() if self.is_enabled() else ():
+            stepped = (id(p) for group in optimizer.param_groups for p in group["params"])
+            if not gradients.parameters.isdisjoint(stepped):
+                gradients.scaler = weakref.ref(self)
+        return keep_compiling(partial(own_step, self, optimizer, *arguments, **options))()
+
+    @wraps(own_update)
+    def update(self: Any, *arguments: Any, **options: Any) -> None:
+        followers = [key for key, gradients in _scaled.copy().items() if gradients.belong_to(self)]
+        if not followers:
+            own_update(self, *arguments, **options)
+            return
+        before = self._get_scale_async().clone()
+        own_update(self, *arguments, **options)
+        # After many overflows in a row, the scale is zero.
+        factor = (self._get_scale_async() / before).nan_to_num_(nan=1.0, posinf=1.0)
+        for compression in followers:
+            compression.rescale(factor.item() if factor.is_cpu else factor)
+
+    module.GradScaler.step, module.GradScaler.update = step, update
 
 
 def live_optimizers() -> list[torch.optim.Optimizer]:

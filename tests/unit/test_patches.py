@@ -46,10 +46,12 @@ TORCH = {
         "OutputGraph._call_user_compiler: self.compiler_fn",
     ),
     "torch.amp.grad_scaler": (
+        "GradScaler._get_scale_async: return self._scale",
         "GradScaler._lazy_init_scale_growth_tracker(dev)",
         "GradScaler._unscale_grads_(optimizer, *)",
         "GradScaler._unscale_grads_: return per_device_found_inf._per_device_tensors",
         "GradScaler.scale: return outputs * ",
+        "GradScaler.step(optimizer*)",
         "GradScaler.step: getattr(optimizer, '_step_supports_amp_scaling'",
         "GradScaler.unscale_: self._unscale_grads_(",
     ),

@@ -257,6 +257,10 @@ class DeviceResidual(Residual):
         """Overwrite the values in place if ``flag``, a boolean on the device, is true."""
         torch.where(flag, values.to(self._values.dtype), self._values, out=self._values)
 
+    def rescale(self, factor: float | torch.Tensor) -> None:
+        """Multiply the values in place by a positive factor."""
+        self._values.mul_(factor)
+
     @property
     def nbytes(self) -> int:
         """The memory used: four or two bytes per value."""
@@ -286,6 +290,10 @@ class DeviceInt8Residual(DeviceResidual):
         if self._size:
             for new, kept in zip(self._rounded(values), (self._scales, self._levels), strict=True):
                 torch.where(flag, new, kept, out=kept)
+
+    def rescale(self, factor: float | torch.Tensor) -> None:
+        """Multiply the scales, so that no value is rounded again."""
+        self._scales.mul_(factor)
 
     def _rounded(self, values: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
         scales, levels = [], []

@@ -276,6 +276,30 @@ class Exchange(ABC):
             bucket += new.residual
             new.residual[:] = 0
 
+    def rescale(self, factor: Any) -> None:
+        """Multiply the residuals and momenta by the factor by which the loss scale has changed.
+
+        Args:
+            factor: A float, or a scalar tensor, which a resident exchange does not wait for.
+        """
+        state = [x for x in self._scaled_state() if x is not None]
+        if not state:
+            return
+        if not self.is_resident or isinstance(factor, float):
+            factor = float(factor)
+            if factor == 1:
+                return
+        with self.memory.in_stream():
+            for x in state:
+                if isinstance(x, Residual):
+                    x.rescale(factor)
+                else:
+                    x *= factor
+
+    def _scaled_state(self) -> list[Any]:
+        """Return the residuals and arrays that are proportional to the gradients, or None each."""
+        return [self.residual, self.momentum, self.shared]
+
     # --- measuring ------------------------------------------------------------------
 
     def _corrected(self, bucket: Floats, residual: Floats | None) -> Floats:
