@@ -30,6 +30,7 @@ from hpc_dl.checkpoint.membership import ElasticRanks, FixedRanks, FollowsMember
 from hpc_dl.checkpoint.model_metadata import describe_models, describe_parameters
 from hpc_dl.checkpoint.on_divergence import DivergenceHandler
 from hpc_dl.checkpoint.ownership import own_directory
+from hpc_dl.checkpoint.rehearsal import current_rehearsal
 from hpc_dl.checkpoint.rollback import RollbackLog, RolledBack
 from hpc_dl.checkpoint.save import Retention
 from hpc_dl.checkpoint.save_scheduler import NODE_FAILURE_SECONDS, Interval, RankStatus
@@ -137,10 +138,16 @@ class Checkpointer:
         group = job_group()
         membership = ElasticRanks.of(group.comm) or FixedRanks(group)
         root = Path(directory)
+        self._tracked = tracked = TrackedObjects()
+        self._rehearsal = current_rehearsal()
+        if self._rehearsal is not None:
+            self._rehearsal.watch(tracked)
+            # The rehearsal copies this one directory after a save, which must then be complete.
+            root = self._rehearsal.directory(root)
+            node_local, redundancy, async_save = None, None, False
         if isinstance(membership, FixedRanks):  # A sweep is never elastic.
             root = own_directory(root, group.comm)
         folder = CheckpointDirectory(root, node_local, redundancy)
-        self._tracked = tracked = TrackedObjects()
         self.monitor = monitor = DivergenceMonitor(
             tracked.named_parameters,
             group,
@@ -311,6 +318,9 @@ class Checkpointer:
         self._on_divergence.observe(step, loss)
         # Before the sampler is asked: its epoch continues if a rank fails in the last step.
         session.membership.end_step(self._tracked.by_name.values(), step)
+        if self._rehearsal is not None:
+            self._rehearsal.has_steps = True
+            self._record_for_rehearsal(step)
         tracked: Iterable[Any] = self._tracked.by_name.values()
         loops = [thing for thing in tracked if getattr(thing, "at_epoch_end", None) is not None]
         if loops and all(loop.at_epoch_end for loop in loops):
@@ -319,6 +329,13 @@ class Checkpointer:
                 loop.defer(self._step_deferred)
         else:
             self._step(step, synchronised)
+
+    def _record_for_rehearsal(self, step: int) -> None:
+        """Record the state for ``hpc-dl rehearse``, and exit if it has seen enough steps."""
+        assert self._rehearsal is not None
+        if (end := self._rehearsal.step(self._tracked, step, self._tracked.state())) is not None:
+            self._session.scheduler.collect()
+            self._shutdown.end_with(end)
 
     def _step_deferred(self) -> None:
         """Run the part of ``step`` that was deferred past the end of an epoch."""
@@ -344,6 +361,8 @@ class Checkpointer:
             writer.last_complete = None
         if scheduler.end_step(step, writer.busy, synchronised):
             self._exchange.run(step, synchronised, self.holds_saves, self._act)
+        if self._rehearsal is not None and self._rehearsal.save_is_due:
+            self.save(step)
         if not self.keeps_ranks:
             self._change_ranks_if_due(step)
         scheduler.begin_step()
@@ -390,10 +409,14 @@ class Checkpointer:
         session = self._session
         session.directory.check_writable()
         session.deferred, session.last_step = None, step
+        if self._rehearsal is not None and step and not self._rehearsal.has_steps:
+            self._record_for_rehearsal(step)
         with clock.saving():
             session.reopen_if_membership_changed()
             self._on_divergence.check_before_save(step)
             session.begin_save(step)
+        if self._rehearsal is not None:
+            self._rehearsal.saved(self._tracked)
 
     def wait(self) -> None:
         """Block until all pending saves are complete.

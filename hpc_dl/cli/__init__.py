@@ -14,6 +14,7 @@ __all__ = ["main"]
 _SECTIONS = {
     "Run on this machine, over ssh or in an allocation": {
         "launch": "Run a Python script on several ranks, optionally elastic.",
+        "rehearse": "Test that a script resumes exactly from its checkpoints.",
         "server": "Add or remove parameter servers in a running job.",
     },
     "Run on Slurm": {

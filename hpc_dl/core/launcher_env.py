@@ -64,6 +64,8 @@ LAUNCH_SOCKET = "HPC_DL_LAUNCH_SOCKET"
 SUPERVISOR = "HPC_DL_SUPERVISOR"
 #: The trackers that receive the reported metrics.
 TRACKERS = "HPC_DL_TRACKERS"
+#: The directory in which the ranks record a start of `hpc-dl rehearse`.
+REHEARSAL = "HPC_DL_REHEARSAL"
 #: The directory of a job's code snapshot, and the git commit from which it was taken.
 SNAPSHOT, COMMIT = "HPC_DL_SNAPSHOT", "HPC_DL_COMMIT"
 #: The root of the temporary mirror in which a job with a snapshot of 0.3.0 runs.

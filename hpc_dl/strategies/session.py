@@ -2,6 +2,7 @@
 
 import copy
 import logging
+import os
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NoReturn
 
@@ -12,6 +13,7 @@ from hpc_dl.comm.base import BaseCommunicator, warn_once
 from hpc_dl.comm.protocol import Array, FaultTolerant, stays_alone
 from hpc_dl.compress import Policy
 from hpc_dl.compress.compatibility import check_error_feedback, family_of
+from hpc_dl.core.launcher_env import REHEARSAL
 from hpc_dl.core.text import list_ranks
 from hpc_dl.errors import MismatchError, OptionError, UnsupportedError
 from hpc_dl.strategies import flat
@@ -74,6 +76,11 @@ class StrategySession:
             raise OptionError(
                 f"strategy={strategy.name!r} on a rank outside of {process_set}; wrap the "
                 "optimizer on the ranks of the set only"
+            )
+        if os.environ.get(REHEARSAL) and not strategy.repeatable:
+            raise UnsupportedError(
+                f"strategy={strategy.name!r} is asynchronous, so no two runs are equal and "
+                "`hpc-dl rehearse` cannot compare them; rehearse the script without the strategy"
             )
         self.strategy = strategy
         self.last_result = StepResult(True, 0, 0, 0, 0.0)

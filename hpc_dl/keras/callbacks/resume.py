@@ -33,6 +33,7 @@ from hpc_dl.checkpoint import Checkpointer
 from hpc_dl.checkpoint.parts import generators
 from hpc_dl.checkpoint.parts.base import is_model_parallel
 from hpc_dl.checkpoint.parts.on_keras import fit_progress, model_variables, sync_variables
+from hpc_dl.checkpoint.rehearsal import current_rehearsal
 from hpc_dl.checkpoint.rollback import RolledBack
 from hpc_dl.comm import Op
 from hpc_dl.core.keras_api import is_keras2, keras_of, optimizer_variables
@@ -104,6 +105,8 @@ class ResumableFit:
         model: Any,
         arguments: Mapping[str, Any],
     ):
+        if (rehearsal := current_rehearsal()) is not None:
+            directory = rehearsal.directory(directory)
         self._key, self._model, self._replay = os.path.abspath(directory), model, replay_batches
         number, step = completed_fits.get(self._key, (0, 0))
         self._start = partial(FitPosition, number, step, arguments.get("initial_epoch", 0), step)

@@ -21,6 +21,7 @@ from hpc_dl.checkpoint.divergence import (
     diverged_error,
 )
 from hpc_dl.checkpoint.parts.on_torch import loading_any_names
+from hpc_dl.checkpoint.rehearsal import current_rehearsal
 from hpc_dl.checkpoint.rollback import (
     Meeting,
     RollbackLog,
@@ -83,6 +84,7 @@ class CheckpointCallback(TrainerCallback):
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
         """Make ``trainer.train`` resume whatever was compiled, and by itself after a rollback."""
+        _prepare_rehearsal(args)
         trainer = constructed_trainer()
         if trainer is None:
             return
@@ -145,6 +147,7 @@ class CheckpointCallback(TrainerCallback):
             return
         hvd.init()
         _check_arguments(args)
+        _prepare_rehearsal(args, checkpoint)
         self._trainer, self._reason = trainer, None
         self._is_stopping = self._is_save_deferred = self._is_save_requested = False
         self._save_strategy, self._scheduled_save = args.save_strategy, state.global_step
@@ -230,6 +233,13 @@ class CheckpointCallback(TrainerCallback):
             self._rollbacks.end_step(state.global_step - 1, state.global_step)
         self._monitor.step(state.global_step, self._steps.end_step())
         self._exchange_status(state.global_step)
+        if (rehearsal := current_rehearsal()) is not None:
+            names = ("model", "optimizer", "lr_scheduler")
+            states = {name: getattr(self._trainer, name).state_dict() for name in names}
+            if (end := rehearsal.step(self, state.global_step, {"Trainer": states})) is not None:
+                hvd.barrier()  # The first rank that leaves may end the others.
+                raise end
+            self._is_save_requested |= rehearsal.save_is_due
         if control.should_training_stop or not (
             self._run.is_last_batch or control.should_epoch_stop
         ):
@@ -351,6 +361,8 @@ class CheckpointCallback(TrainerCallback):
         if self._scheduled_save != state.global_step:
             self._watcher.postpone_save_requests(self._save_seconds)
         args.save_strategy = self._save_strategy
+        if (rehearsal := current_rehearsal()) is not None:
+            rehearsal.saved(self)
         if not self._is_stopping or control.should_training_stop:  # Early stopping ends it anyway.
             return
         is_best = state.best_model_checkpoint == str(checkpoint) and args.save_strategy != "best"
@@ -388,6 +400,21 @@ class CheckpointCallback(TrainerCallback):
         self._resumption = None
         if not args.load_best_model_at_end:  # which has replaced the parameters
             self._monitor.agree(state.global_step)
+
+
+def _prepare_rehearsal(args: Any, checkpoint: str | None = None) -> None:
+    """Under ``hpc-dl rehearse``, keep the Trainer away from the user's checkpoints."""
+    if (rehearsal := current_rehearsal()) is None:
+        return
+    hvd.init()
+    folder = rehearsal.directory(args.output_dir)
+    folder.mkdir(parents=True, exist_ok=True)
+    args.output_dir = str(folder)
+    if checkpoint is not None and not Path(checkpoint).is_relative_to(folder):
+        raise OptionError(
+            f"the Trainer resumes from {checkpoint}, which this rehearsal has not saved; pass "
+            "resume_from_checkpoint=last_checkpoint(args.output_dir)"
+        )
 
 
 def _check_arguments(args: Any) -> None:

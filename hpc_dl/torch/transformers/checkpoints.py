@@ -8,6 +8,7 @@ from pathlib import Path
 
 import hpc_dl.torch as hvd
 from hpc_dl.checkpoint.format.files import write_durably
+from hpc_dl.checkpoint.rehearsal import current_rehearsal
 from hpc_dl.core.run_identity import (
     Author,
     current_author,
@@ -35,6 +36,8 @@ def last_checkpoint(output_dir: str | os.PathLike[str]) -> str | None:
             not name that run.
     """
     hvd.init()
+    if (rehearsal := current_rehearsal()) is not None:
+        output_dir = rehearsal.directory(output_dir)
     check_owner(Path(output_dir), only_loads=True)
     found = None
     if hvd.rank() == 0:

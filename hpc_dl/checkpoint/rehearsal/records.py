@@ -1,0 +1,111 @@
+"""The files that `hpc-dl rehearse` and the ranks exchange, in one directory for each start."""
+
+import json
+import os
+import shutil
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import NamedTuple
+
+PLAN = "plan.json"
+#: The run directory, beside those of the starts. It holds all checkpoints.
+RUN = "run"
+#: Larger files are a checkpoint's tensors, which never change, so copies can be hard links.
+_LARGEST_COPY = 1 << 20
+
+
+class Plan(NamedTuple):
+    """The instructions for one start. Steps are counted from that start, not by the script."""
+
+    steps: int
+    """Stop after this many steps."""
+    saves: list[int]
+    """Save after each of these steps, and keep a copy of the run directory."""
+    seconds: float | None = None
+    """Stop at the next save once training has taken this long."""
+
+
+class Fingerprint(NamedTuple):
+    """A summary of one value in a state."""
+
+    text: str
+    """The value itself if it is short, or else its hash."""
+    sample: list[float] | None = None
+    """A few elements of a tensor, to measure a difference. None for other values."""
+
+
+class Untracked(NamedTuple):
+    """A module, optimizer or scheduler whose state was not found in the tracked state."""
+
+    identity: int
+    variable: str
+    kind: str
+    digest: str
+    is_scheduler: bool
+
+
+class Step(NamedTuple):
+    """One rank's state after a step."""
+
+    number: int
+    """The script's own number for the step."""
+    state: dict[str, Fingerprint]
+    untracked: list[Untracked] | None
+    """None if the heap was not searched after this step."""
+
+
+@dataclass
+class Record:
+    """Everything that one rank has recorded in one start."""
+
+    steps: list[Step] = field(default_factory=list)
+    directories: list[str] = field(default_factory=list)
+    warnings: list[tuple[str, str]] = field(default_factory=list)
+    """The kind and the message of each omission that the run has named."""
+    was_stopped: bool = False
+    """Whether the rehearsal has ended the script."""
+
+
+def write_event(folder: Path, rank: int, kind: str, value: object) -> None:
+    """Append an event to a rank's record."""
+    with (folder / f"{rank}.jsonl").open("a") as file:
+        print(json.dumps([kind, value]), file=file)
+
+
+def read_record(folder: Path, rank: int) -> Record:
+    """Read a rank's events. The record is empty if it has written none."""
+    record = Record()
+    with suppress(FileNotFoundError), (folder / f"{rank}.jsonl").open() as file:
+        # A rank that was killed may have left half a line.
+        for kind, value in (json.loads(line) for line in file if line.endswith("\n")):
+            if kind == "step":
+                number, state, found = value
+                state = {path: Fingerprint(*x) for path, x in state.items()}
+                record.steps.append(Step(number, state, found and [Untracked(*x) for x in found]))
+            elif kind == "directory":
+                record.directories.append(value)
+            elif kind == "warning":
+                record.warnings.append(tuple(value))
+            else:
+                record.was_stopped = True
+    return record
+
+
+def saved_runs(folder: Path) -> dict[int, Path]:
+    """Return a start's copies of the run directory, by the number of steps before each."""
+    return {int(path.name): path for path in folder.iterdir() if path.name.isdecimal()}
+
+
+def copy_run(source: Path, target: Path) -> None:
+    """Copy a run directory without its locks."""
+
+    def copy(old: str, new: str) -> None:
+        with suppress(FileNotFoundError):  # The monitor replaces its files at any time.
+            if os.path.getsize(old) > _LARGEST_COPY:
+                os.link(old, new)
+            elif os.path.isfile(old):
+                shutil.copy2(old, new)
+
+    locks = shutil.ignore_patterns("lock.[0-9]*")
+    shutil.copytree(source, target, symlinks=True, ignore=locks, copy_function=copy)

@@ -1,0 +1,186 @@
+"""``hpc-dl rehearse``: test that a script resumes exactly."""
+
+import json
+import math
+import os
+import shutil
+import sys
+import tempfile
+from dataclasses import replace
+from pathlib import Path
+
+import click
+
+from hpc_dl.checkpoint.rehearsal.records import (
+    PLAN,
+    RUN,
+    Plan,
+    Record,
+    copy_run,
+    read_record,
+    saved_runs,
+)
+from hpc_dl.checkpoint.rehearsal.verdict import EXACT, NOT_EXACT, UNDECIDED, Verdict, judge
+from hpc_dl.cli.options import as_horovod_option
+from hpc_dl.core.launcher_env import AS_HOROVOD, REHEARSAL, RUN_DIR, TRACKERS
+from hpc_dl.core.text import plural
+from hpc_dl.errors import HpcDlError, LaunchError
+from hpc_dl.launch.driver.job_result import TIMED_OUT
+from hpc_dl.launch.driver.request import Request, launch_with_restarts
+
+_STEPS, _SECONDS = 200, 60.0
+_HEADLINES = {
+    EXACT: "the resume is exact",
+    NOT_EXACT: "the resume is NOT exact",
+    UNDECIDED: "could not tell whether the resume is exact",
+}
+
+
+@click.command("rehearse")
+@click.option(
+    "-n",
+    "--ranks",
+    type=click.IntRange(min=1),
+    default=2,
+    show_default=True,
+    metavar="N",
+    help="Number of ranks, on this machine.",
+)
+@click.option(
+    "--steps",
+    type=click.IntRange(min=2),
+    metavar="N",
+    help=f"Length of the first start. Default: {_STEPS} steps, or about a minute of training.",
+)
+@click.option(
+    "--timeout",
+    type=click.FloatRange(min=0, min_open=True),
+    default=600,
+    show_default=True,
+    metavar="S",
+    help="Give up if one start takes more than S seconds.",
+)
+@click.option("-m", "--module", is_flag=True, help="Run SCRIPT as a module, like python -m.")
+@as_horovod_option
+@click.argument("script")
+@click.argument("arguments", nargs=-1, type=click.UNPROCESSED, metavar="[-- ARGS]")
+def command(
+    ranks: int,
+    steps: int | None,
+    timeout: float,
+    module: bool,
+    as_horovod: bool,
+    script: str,
+    arguments: tuple[str, ...],
+) -> None:
+    """Test that a script resumes exactly from its checkpoints.
+
+    The script trains briefly and saves on the way. It is then started again from a checkpoint in
+    the middle, and the tracked state is compared after every step. The script needs a Checkpointer,
+    or the CheckpointCallback for Keras, Lightning or Transformers.
+
+    Checkpoints go to a temporary directory, and yours are not read. The script's own output is
+    written as usual, in each of up to three starts.
+
+    The exit code is 0 if the resume is exact, 1 if it is not, and 2 if the test could not tell.
+
+    \b
+    Examples:
+      hpc-dl rehearse train.py
+      hpc-dl rehearse --steps 1000 train.py -- --epochs 3
+    """
+    plan = Plan(steps or _STEPS, _save_points(steps or _STEPS), None if steps else _SECONDS)
+    environment = {TRACKERS: ""} | ({AS_HOROVOD: "1"} if as_horovod else {})
+    try:
+        request = Request(
+            script=script,
+            arguments=arguments,
+            ranks=ranks,
+            module=module,
+            timeout=timeout,
+            environment=environment,
+        )
+        with tempfile.TemporaryDirectory(prefix="hpc-dl-rehearsal-") as folder:
+            verdict = _rehearse(request, plan, Path(folder).resolve())
+    except (HpcDlError, OSError) as error:
+        verdict = Verdict(UNDECIDED, [str(error)])
+    click.secho(f"hpc-dl rehearse: {_HEADLINES[verdict.code]}", bold=True)
+    click.echo("\n".join(verdict.lines))
+    sys.exit(verdict.code)
+
+
+def _save_points(steps: int) -> list[int]:
+    """Return steps to save after, of which one is just past the middle wherever the script ends.
+
+    Primes are not at the end of a second epoch, or of any other cycle that the script repeats.
+
+    >>> _save_points(200)
+    [1, 2, 3, 5, 7, 11, 17, 23, 31, 43, 59, 79, 107]
+    """
+    points = [1]
+    while 2 * points[-1] <= steps:
+        step = math.ceil(points[-1] * 4 / 3)
+        while any(step % divisor == 0 for divisor in range(2, math.isqrt(step) + 1)):
+            step += 1
+        points.append(step)
+    return points
+
+
+def _rehearse(request: Request, plan: Plan, root: Path) -> Verdict:
+    _announce(
+        "first start. Checkpoints go to a temporary directory, but the script's own output is "
+        "written as usual"
+    )
+    (root / RUN).mkdir()
+    (root / "first").mkdir()
+    first = _start(request, plan, root / "first", "The script")
+    total, copies = len(first[0].steps), saved_runs(root / "first")
+    if not total:
+        raise LaunchError(
+            "The script never saves. It needs a CheckpointCallback, or a Checkpointer whose step() "
+            "it calls after each training step."
+        )
+    if not (usable := sorted(count for count in copies if count < total)):
+        raise LaunchError(
+            f"The script ends too soon: it reported {plural(total, 'step')}, and none after a "
+            "save. Let it train for longer, and call checkpoint.step() after each step."
+        )
+    saved = next((count for count in usable if 2 * count > total), usable[-1])
+    # One more step shows whether the resumed script ends where the first one did.
+    rest = Plan(total - saved + (0 if first[0].was_stopped else 1), [])
+
+    def resume() -> list[Record]:
+        _announce(f"resuming from step {first[0].steps[saved - 1].number}")
+        shutil.rmtree(root / RUN)
+        copy_run(copies[saved], root / RUN)
+        return _start(request, rest, Path(tempfile.mkdtemp(dir=root)), "The resumed script")
+
+    code, lines = judge(first, saved, resume)
+    # The verdict itself covers the objects that are not tracked.
+    warnings = [f"Warning: {text}" for kind, text in first[0].warnings if kind != "untracked"]
+    return Verdict(code, lines + warnings)
+
+
+def _start(request: Request, plan: Plan, folder: Path, subject: str) -> list[Record]:
+    """Run the script once, and return the records of its ranks."""
+    (folder / PLAN).write_text(json.dumps(plan))
+    variables = {**request.environment, REHEARSAL: str(folder), RUN_DIR: str(folder.parent / RUN)}
+    request = replace(request, environment=variables)
+    result = launch_with_restarts(request, 0, sys.stdout.buffer, sys.stderr.buffer)
+    records = [read_record(folder, rank) for rank in range(request.ranks)]
+    steps = plural(len(records[0].steps), "step")
+    if result.code == TIMED_OUT:
+        raise LaunchError(
+            f"{subject} reported {steps} in {request.timeout:g} s. If it calls checkpoint.step() "
+            "or has a CheckpointCallback, raise --timeout or lower --steps."
+        )
+    if result.code and not (result.code == os.EX_TEMPFAIL and records[0].was_stopped):
+        cause = result.error or result.message
+        raise LaunchError(f"{subject} failed after {steps}, with exit code {result.code}: {cause}")
+    if len({len(record.steps) for record in records}) > 1:
+        raise LaunchError(f"{subject} must report the same steps on every rank, but did not.")
+    return records
+
+
+def _announce(text: str) -> None:
+    click.echo(f"hpc-dl rehearse: {text}", err=True)
