@@ -14,6 +14,7 @@ nav:
   - Start:
       - install.md
       - quickstart.md
+      - porting.md
       - bring-your-script.md
       - horovod.md
   - Guides:

@@ -63,7 +63,7 @@ class Recorder:
         if self._count in plan.saves:
             self.save_is_due = True
             (seconds,) = all_maxima(job_group(), "rehearsal", [time.monotonic() - self._began])
-            is_last |= plan.seconds is not None and seconds > plan.seconds
+            is_last |= self._count > 1 and plan.seconds is not None and seconds > plan.seconds
         values, untracked = list(leaves(state)), None
         # The first step after a save is the one with which a resumed start begins.
         if is_last or self._count == 1 or self._count - 1 in saved_runs(self._folder):

@@ -8,7 +8,9 @@ from hpc_dl.testing import run_threads
 pytestmark = pytest.mark.system
 
 
-@pytest.mark.parametrize("nodes", [(0, 0, 1, 1, 2, 2, 3, 3), (0, 0, 1, 1, 1)], ids=["full", "uneven"])
+@pytest.mark.parametrize(
+    "nodes", [(0, 0, 1, 1, 2, 2, 3, 3), (0, 0, 1, 1, 1)], ids=["full", "uneven"]
+)
 def test_one_subgroup_measures_the_links_within_nodes(nodes, monkeypatch):
     monkeypatch.setattr(links, "_seconds_per_byte", lambda comm, device: comm.size * 1e-9)
     monkeypatch.setattr(links, "_seconds_of_small_collective", lambda comm, device: 1e-6)

@@ -1,0 +1,79 @@
+"""`hpc-dl rehearse` on two real ranks."""
+
+import os
+import subprocess
+import sys
+
+import pytest
+import rehearsed_scripts as scripts
+
+pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun"), pytest.mark.timeout(1200)]
+
+
+@pytest.fixture
+def rehearse(tmp_path):
+    """Rehearse a script beside damaged checkpoints, which it must neither read nor change."""
+    own = tmp_path / "checkpoints"
+    for name in ("step-000000009.1/manifest.json", "checkpoint-9/trainer_state.json"):
+        (own / name).parent.mkdir(parents=True)
+        (own / name).write_text("{}")
+
+    def listing():
+        return {path: path.stat().st_mtime_ns for path in [own, *own.rglob("*")]}
+
+    def run(script, code, *words, **variables):
+        (tmp_path / "train.py").write_text(script)
+        before = listing()
+        done = subprocess.run(
+            [sys.executable, "-m", "hpc_dl.cli", "rehearse", "train.py", *words],
+            cwd=tmp_path,
+            env=os.environ | {"HPC_DL_TRACKERS": "one that init() would refuse"} | variables,
+            capture_output=True,
+            text=True,
+            timeout=1100,
+        )
+        assert done.returncode == code, done.stderr + done.stdout
+        assert "own output is written as usual" in done.stderr
+        assert listing() == before
+        assert not (tmp_path / "runs").exists()
+        return done.stdout
+
+    return run
+
+
+def test_an_unseeded_script_resumes_exactly(rehearse):
+    assert "each of 9 steps" in rehearse(scripts.TORCH, 0, "--steps=20", "compression=int8")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("option", ["shard=parameters", "strategy=diloco:every=4"])
+def test_state_that_differs_between_ranks_is_no_false_alarm(rehearse, option):
+    assert "each of 5 steps" in rehearse(scripts.TORCH, 0, "--steps=16", "late", option)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "backend"),
+    [
+        ("KERAS", "tensorflow"),
+        ("KERAS", "jax"),
+        ("KERAS", "torch"),
+        ("LIGHTNING", "torch"),
+        ("TRANSFORMERS", "torch"),
+    ],
+)
+def test_a_callback_resumes_exactly(rehearse, name, backend):
+    output = rehearse(getattr(scripts, name), 0, "--steps=20", KERAS_BACKEND=backend)
+    assert "each of 9 steps" in output
+    assert "Not compared" not in output
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["KERAS", "LIGHTNING", "TRANSFORMERS"])
+def test_a_variable_that_a_callback_loses_is_found(rehearse, name):
+    assert "first differs" in rehearse(getattr(scripts, name), 1, "--steps=20", "lost")
+
+
+def test_a_script_that_fails_or_hangs_is_undecided(rehearse):
+    assert "ZeroDivisionError" in rehearse("1 / 0", 2)
+    assert "0 steps in 1 s" in rehearse("import time; time.sleep(999)", 2, "--timeout=1")

@@ -1,0 +1,93 @@
+"""The verdicts of `hpc-dl rehearse`, with each start running as one rank in this process."""
+
+import gc
+import os
+import sys
+from unittest import mock
+
+import pytest
+from click.testing import CliRunner
+from rehearsed_scripts import TORCH
+
+import hpc_dl.torch as hvd
+from hpc_dl.cli import rehearse as cli
+from hpc_dl.core import omissions
+from hpc_dl.errors import HpcDlError, Interrupted
+from hpc_dl.launch.driver.job_result import JobResult
+
+
+def start_here(request, *_):
+    omissions.reported.clear()
+    with (
+        mock.patch.dict(os.environ, request.environment, HPC_DL_COMM="serial"),
+        mock.patch.object(sys, "argv", [request.script, *request.arguments]),
+        mock.patch.object(Interrupted, "raised", False),
+    ):
+        try:
+            exec(TORCH, {"__name__": "__main__"})
+        except Interrupted:
+            return JobResult(75)
+        except HpcDlError as error:
+            return JobResult(1, error=str(error))
+        finally:
+            hvd.shutdown()
+    return JobResult(0)
+
+
+@pytest.fixture
+def rehearse(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(cli, "launch_with_restarts", start_here)
+    monkeypatch.setattr("hpc_dl.checkpoint.stop.SIGNALS", ())  # A stop leaves their handlers.
+    (tmp_path / "train.py").touch()
+    gc.collect()
+    gc.freeze()  # The models of other tests are not the script's.
+
+    def run(words):
+        arguments = ["-n", "1", "train.py", *words.split()]
+        done = CliRunner().invoke(cli.command, arguments, catch_exceptions=False)
+        return done.exit_code, done.stdout
+
+    return run
+
+
+@pytest.mark.parametrize(
+    ("words", "code", "text"),
+    [
+        ("", 0, "from step 17, the tracked state was equal in each of 7 steps, up to step 24"),
+        ("--steps 20", 0, "their total were not compared"),
+        ("best", 0, "7 steps"),
+        ("bundled average scheduler", 0, "7 steps"),
+        ("clock", 0, "differ in every start: progress/time"),
+        ("step epochs", 0, "up to step 24"),
+        ("scheduler", 1, "checkpoint.track(scheduler=scheduler)"),
+        ("optimizer", 1, "checkpoint.track(optimizer=optimizer)"),
+        ("average", 1, "checkpoint.track(average=average)"),
+        ("average late --steps 20", 1, "checkpoint.track(average=average)"),
+        ("sampler", 1, "first differs after step 18"),
+        ("rng", 1, "model/0.weight"),
+        ("progress", 1, "checkpoint.track(progress=progress"),
+        ("progress jitter", 1, "first differs after step 18"),
+        ("range", 1, "trained until step 24, but the resumed one goes on"),
+        ("restore", 1, "begins with step 1, but step 18 was next"),
+        ("dated", 1, "the same name in every start"),
+        ("jitter", 2, "also differ from each other"),
+        ("scheduler --steps 6", 2, "is not tracked, and has not stepped yet"),
+        ("step", 2, "ends too soon"),
+        ("step save", 2, "never saves"),
+        ("strategy=hogwild", 2, "is asynchronous"),
+    ],
+)
+def test_the_verdict_names_the_omission(rehearse, tmp_path, words, code, text):
+    found, output = rehearse(words)
+    assert found == code, output
+    assert text in output
+    assert output.count("changes, but is not tracked") <= 1
+    assert os.listdir(tmp_path) == ["train.py"]
+
+
+def test_slow_steps_shorten_the_default_length(rehearse, monkeypatch):
+    monkeypatch.setattr(cli, "_SECONDS", 0.0)
+    code, output = rehearse("")
+    assert code == 0, output
+    assert "up to step 2." in output
