@@ -60,7 +60,9 @@ state.register_reset_callbacks([follow_size])
 checkpoint = Checkpointer(sys.argv[1] if len(sys.argv) > 1 else "digits-run")
 checkpoint.track(model=model, optimizer=optimizer, sampler=sampler, state=state)
 checkpoint.restore()
+follow_size()  # The checkpoint has the rate for the ranks that saved it.
 train_epochs(state)
+checkpoint.save(state.step)
 checkpoint.close()
 if hvd.rank() == 0:
     predicted = model(torch.from_numpy(test.images).flatten(1).to(device)).argmax(1)

@@ -32,5 +32,6 @@ for epoch in range(step // len(data), 10):
             print(f"step {step}, {place}: loss {loss.item():.4f}")
         step += 1
         checkpoint.step(step)
+checkpoint.save(step)
 checkpoint.close()
 accelerator.end_training()

@@ -35,5 +35,6 @@ for step in range(checkpoint.restore() or 0, 200):
     if step % 50 == 0:
         print(f"step {step}, rank {rank} of {size}: loss {loss.item():.4f}")
     checkpoint.step(step + 1)
+checkpoint.save(200)
 checkpoint.close()
 dist.destroy_process_group()

@@ -19,6 +19,7 @@ optimizer = hvd.DistributedOptimizer(
     model.named_parameters(),
     strategy=sys.argv[1] if len(sys.argv) > 1 else "local_sgd:every=4",
 )
+torch.manual_seed(1 + hvd.rank())  # Each rank draws its own data.
 
 # Rank r has 6 r + 10 batches. Its batch size, which differs by rank, is its weight in averages.
 samples, batches = 8 * (hvd.rank() + 1), 6 * hvd.rank() + 10

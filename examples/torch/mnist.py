@@ -89,7 +89,7 @@ def main():
         index = hvd.local_rank() % torch.accelerator.device_count()
         torch.accelerator.set_device_index(index)
         device = torch.device(torch.accelerator.current_accelerator().type, index)
-    torch.manual_seed(42)
+    torch.manual_seed(42 + hvd.rank())  # Each rank draws its own dropout masks.
     torch.set_num_threads(1)
 
     train_set, test_set = datasets()

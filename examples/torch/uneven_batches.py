@@ -9,7 +9,7 @@ import hpc_dl.torch as hvd
 
 hvd.init()
 device = hvd.device()  # this rank's GPU, or the CPU
-torch.manual_seed(0)
+torch.manual_seed(hvd.rank())  # Each rank draws its own data.
 model = torch.nn.Linear(4, 1).to(device)
 hvd.broadcast_parameters(model.state_dict())
 optimizer = hvd.DistributedOptimizer(
