@@ -117,6 +117,8 @@ class Observations:
         """Set by the reader of ``loaded``. A data set may consist of checkpoint files, too."""
         self.loaded: float | None = None
         """The modification time of the newest checkpoint that was loaded while ``is_starting``."""
+        self.optimizers: dict[int, Any] = {}
+        """Weak references to the torch optimizers that have taken a step, by ID."""
         self.ddp: Callable[[], Any] | None = None
         """A weak reference to the last ``DistributedDataParallel`` model."""
         self._exposed = deque[float](maxlen=3)
@@ -294,8 +296,11 @@ def _hook_torch(torch: Any) -> None:
             observed.has_compiled_step = observed.has_uncounted_steps = True
             return
         observed.steps += 1
+        key, known = id(optimizer), observed.optimizers
+        if key not in known:
+            known[key] = weakref.ref(optimizer, partial(known.pop, key))
         if clock.on_step is not None:
-            clock.on_step(id(optimizer), 1)
+            clock.on_step(key, 1)
 
     @inlined
     def find_ddp(parent: object, *_: object) -> None:

@@ -1,6 +1,7 @@
 """An optimizer's parameters: their names, their comparison across ranks, and hyperparameters."""
 
 import logging
+import sys
 import weakref
 from collections.abc import Callable, Iterable, Iterator, MutableMapping, Sequence
 from contextlib import contextmanager
@@ -14,15 +15,18 @@ from torch.utils.hooks import RemovableHandle
 
 from hpc_dl.comm import Communicator
 from hpc_dl.comm.protocol import Array
-from hpc_dl.comm.small_collectives import max_over_ranks
-from hpc_dl.core.arrays import is_device_tensor
+from hpc_dl.comm.small_collectives import differs_across_ranks, max_over_ranks
+from hpc_dl.core.arrays import host_view, is_device_tensor
 from hpc_dl.core.compiled_names import uncompiled_name
 from hpc_dl.core.lazy import is_instance
 from hpc_dl.errors import MismatchError, OptionError
 from hpc_dl.sync.parameters import ParameterSpec
+from hpc_dl.sync.replica_guard import hash_parameters
+from hpc_dl.world import Group, current
 
 if TYPE_CHECKING:
     from hpc_dl.torch.onebit import SharedMomentum
+    from hpc_dl.torch.sync.reduction import GradientReduction
 
 log = logging.getLogger("hpc_dl")
 
@@ -317,3 +321,93 @@ def check_devices(comm: Communicator, named: NamedParameters) -> None:
             f"the parameter {named[number][0]!r} is on the GPU on rank {column.argmax()}, and on "
             f"the CPU on rank {column.argmin()}. Call model.to(hvd.device()) on all ranks"
         )
+
+
+class DuplicateWorkCheck:
+    """Warns if all ranks compute the same gradients, or add the same noise to their own data.
+
+    It compares hashes once, in a step in which the replica guard waits for the device anyway.
+    """
+
+    #: The comparison follows the last of these steps.
+    STEPS = (8, 9, 10)
+
+    def __init__(self) -> None:
+        self.is_observing = False
+        """Whether `after_step` must follow the next step, whatever its number after a join."""
+        self._gradients: list[int] = []
+        self._generators: list[int] = []
+        self._epochs = set[int]()
+
+    def after_step(
+        self, step: int, group: Group, reduction: "GradientReduction", are_local: bool
+    ) -> None:
+        """Follow one of the `STEPS`. Collective: every rank of the group must call it.
+
+        Args:
+            are_local: Whether the gradients that the reduction receives are this rank's own.
+        """
+        if self.is_observing:
+            reduction.observers.remove(self._observe)
+        self.is_observing = are_local and step == self.STEPS[-2]
+        if self.is_observing:
+            self._gradients = []
+            reduction.observers.append(self._observe)
+        # Without a sampler, the ranks may draw one global batch on purpose, and each take a slice.
+        if epochs := _epochs_of_samplers(group.comm.size):
+            self._generators.append(_hash_generators())
+            self._epochs.add(epochs[0])
+        if step == self.STEPS[-1] and group.none_joined():
+            self._compare(group.comm)
+
+    def _observe(self, gradients: list[torch.Tensor]) -> None:
+        for gradient in gradients:
+            values = gradient.detach().cpu()
+            if values.any() and values.isfinite().all():  # Zeros and NaN say nothing of the data.
+                self._gradients.append(_hash_tensor(values))
+
+    def _compare(self, comm: Communicator) -> None:
+        gradients, self._gradients = self._gradients, []
+        states, self._generators = self._generators, []
+        row = np.array([sum(gradients) % 2**63, sum(states) % 2**63], np.int64)
+        gradients_differ, states_differ = differs_across_ranks(comm, row)
+        seed = "call torch.manual_seed(seed + hvd.rank()) after building the dataset and the model"
+        if gradients and not gradients_differ:
+            message = (
+                "all ranks compute identical gradients, so together they do the work of one. "
+                "Divide the dataset with a ShardedSampler. If the script draws its data at random, "
+                f"{seed}, and seed NumPy and any environment likewise"
+            )
+        # A loader draws a seed in each epoch, so noise must change the state more often.
+        elif len(set(states)) >= len(self.STEPS) > len(self._epochs) and not states_differ:
+            message = (
+                "all ranks draw the same random numbers in each step, so they apply the same "
+                f"dropout masks, noise or augmentations. To give each its own, {seed}. Use a "
+                "torch.Generator for numbers that the ranks must share"
+            )
+        else:
+            return
+        if comm.size > 1:
+            from hpc_dl.core.omissions import warn_of_omission
+
+            warn_of_omission("seed", message, current().comm.rank)
+
+
+def _epochs_of_samplers(size: int) -> list[int]:
+    """Return the epoch of each ``ShardedSampler`` that divides this batch among ``size`` ranks."""
+    module = sys.modules.get("hpc_dl.data.sampling.sampler")
+    samplers = [] if module is None else module.live_samplers()
+    return [x.epoch for x in samplers if x.size == size and x.at_epoch_end is not None]
+
+
+def _hash_generators() -> int:
+    """Hash the states of torch's default generators. This does not wait for the device."""
+    states = [torch.get_rng_state()]
+    if torch.cuda.is_initialized():
+        states.append(torch.cuda.get_rng_state())
+    return _hash_tensor(torch.cat(states))
+
+
+def _hash_tensor(x: torch.Tensor) -> int:
+    _, (digest,) = hash_parameters([("", host_view(x.resolve_conj().contiguous()))])
+    return int(digest)

@@ -1,16 +1,18 @@
 """`ShardedSampler`: a distributed sampler that resumes mid-epoch, on any world size."""
 
 import logging
+import weakref
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import accumulate, islice
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 from numpy.typing import ArrayLike
 
 from hpc_dl.core.dynamo import inlined
+from hpc_dl.core.omissions import warn_of_omission
 from hpc_dl.core.skip_list import CountedBatch, SkipList, Span
 from hpc_dl.core.step_clock import timed
 from hpc_dl.data.batches import generator_reset, keep_order
@@ -34,6 +36,8 @@ from hpc_dl.errors import OptionError
 log = logging.getLogger("hpc_dl")
 
 T = TypeVar("T")
+
+_samplers = weakref.WeakValueDictionary[int, "ShardedSampler"]()
 
 
 class ShardedSampler:
@@ -92,10 +96,12 @@ class ShardedSampler:
             shuffle: If False, every epoch uses the order 0, 1, 2, ...
             remainder: How to handle samples that do not divide evenly; see `shard_indices`. With
                 ``"uneven"``, the last step of an epoch may have fewer samples than there are ranks,
-                in which case the highest ranks get one batch fewer.
+                in which case the highest ranks get one batch fewer. ``"drop"`` is not a loader's
+                ``drop_last``: the last batch may still be short. See ``draws``.
             weights: Relative sampling weights. By default, each sample is drawn once per epoch.
             replacement: Whether weighted sampling draws with replacement.
-            draws: Samples per epoch. Defaults to the size of the dataset.
+            draws: Samples per epoch. Defaults to the size of the dataset. For full batches only,
+                as with ``drop_last``, pass ``samples - samples % (size * batch_size)``.
             global_batch: Treat ``batch_size`` as the global batch size, which stays constant when
                 the world size changes. Use `batches`, and multiply the loss by `weight`.
             balance: ``"speed"`` gives faster ranks a larger share of each global batch. Limits can
@@ -171,8 +177,20 @@ class ShardedSampler:
         self._is_back_at_start = False  # a rollback has returned to before the first batch
         self._skip_list: SkipList | None = None
         self._name = ""
-        if budget is None:
-            self._warn_of_uneven_steps()
+        self._counted = 0  # steps that this process has counted
+        self._is_managed = False  # The script saves the position, or skips to it.
+        self._restored: Position | None = None  # the loaded position, until a step is counted
+        self._was_epoch_read = False  # since the position was loaded
+        _samplers[id(self)] = self
+        if rank == 0 and self._has_uneven_steps:
+            log.warning(
+                "ShardedSampler: the last step of an epoch has fewer samples (%d) than there are "
+                "ranks (%d), so some ranks get one batch fewer. To train, pass remainder='drop' or "
+                "'pad'. Otherwise all ranks must call join() after the epoch, and a Checkpointer "
+                "can save only after that",
+                length % per_step,
+                size,
+            )
         nodes = blocks.nodes_of(range(size)) if blocks and rank == 0 and self._costs else ()
         if len(set(nodes)) == size > 1:
             log.warning(
@@ -181,23 +199,20 @@ class ShardedSampler:
                 "blocks=data.blocks([0] * size)"
             )
 
-    def _warn_of_uneven_steps(self) -> None:
-        rank, size, per_step = self._division.rank, self._division.size, self._division.per_step
-        last = self._order.length % per_step
-        if rank == 0 and self._division.remainder == "uneven" and 0 < last < size:
-            log.warning(
-                "ShardedSampler: the last step of an epoch has fewer samples (%d) than there are "
-                "ranks (%d), so some ranks get one batch fewer, and all must call join() after "
-                "the epoch; remainder='drop' or 'pad' gives every rank the same number of batches",
-                last,
-                size,
-            )
+    @property
+    def _has_uneven_steps(self) -> bool:
+        """Whether some ranks get one batch fewer in each epoch."""
+        division = self._division
+        if division.remainder != "uneven" or division.has_budget or division.waits:
+            return False
+        return 0 < self._order.length % division.per_step < division.size
 
     # --- position and sizes ---------------------------------------------------------------
 
     @property
     def epoch(self) -> int:
         """The epoch of the next step, counted from 0."""
+        self._was_epoch_read = True
         return self._position.epoch
 
     @property
@@ -468,6 +483,7 @@ class ShardedSampler:
                 "restart mid-epoch; pass a reusable iterable, such as a DataLoader, not an "
                 "iterator"
             )
+        self._explain_restored_epoch()
         epoch = self.epoch
         # Workers that persist draw no random number in later epochs.
         is_persistent = getattr(loader, "persistent_workers", False)
@@ -483,6 +499,18 @@ class ShardedSampler:
                 break
             self._redistributed, self._was_read, resumed = False, False, True
         self._end_epoch(epoch)  # also where the other ranks had a batch more
+
+    def _explain_restored_epoch(self) -> None:
+        """State the restored epoch if the script has not asked for it.
+
+        This is no warning, because a loop that ends after a number of steps need not ask.
+        """
+        if self._restored and not self._was_epoch_read and self.epoch and not self._division.rank:
+            log.info(
+                "continuing at sampler.epoch == %d. A loop that counts epochs must start there, as "
+                "in `for epoch in range(sampler.epoch, epochs)`, or each restart trains all again",
+                self.epoch,
+            )
 
     def _restart_workers_after_rollback(self, loader: Any) -> None:
         """Repeat the start of persistent workers, and its random draw, if a rollback undid it."""
@@ -582,6 +610,8 @@ class ShardedSampler:
             The total number of samples in those steps, over all ranks.
         """
         began = epoch, consumed = self._position
+        self._counted, self._restored = self._counted + steps, None
+        self._is_managed |= steps != 1
         division = self._division_at(began)
         lengths, dealer = self._next_lengths(steps), None
         samples = sum(lengths)
@@ -609,6 +639,15 @@ class ShardedSampler:
 
     def set_epoch(self, epoch: int) -> None:
         """Move to the start of an epoch, unless the position is already within it."""
+        restored, self._restored = self._restored, None
+        # Without shuffling, as in validation, the starts of all epochs are the same position.
+        if restored and epoch < restored.epoch and (self._order.shuffle or restored.consumed):
+            warn_of_omission(
+                "position",
+                f"set_epoch({epoch}) discards the restored position in epoch {restored.epoch}, so "
+                "each restart repeats epochs. Write `for epoch in range(sampler.epoch, epochs)`",
+                self._division.rank,
+            )
         if epoch != self.epoch:
             self._begin(EpochSegment(epoch))
 
@@ -778,6 +817,7 @@ class ShardedSampler:
                 "position is unknown. Iterate over `sampler.count(loader)`, or call "
                 "`sampler.advance()` after each step"
             )
+        self._is_managed = True
         state = SamplerState(self._position, self._segment, self._looped)
         if self._epoch_end is not None:
             segment = EpochSegment(self._epoch_end.epoch, 0, NO_SAMPLES, ALL_USED)
@@ -820,6 +860,37 @@ class ShardedSampler:
         self._unconfirmed = []
         self._is_back_at_start = self._skip_list is not None and position == Position(0, 0)
         self._begin_balance()
+        self._restored, self._was_epoch_read = self._position, False
+
+
+class SamplerUse(NamedTuple):
+    """How a script uses a sampler, from which a ``Checkpointer`` tells what the script omits."""
+
+    counted: int
+    """The number of steps that this process has counted."""
+    global_batch: float
+    """The samples in a step of all ranks, or the sum of their budgets."""
+    is_mid_epoch: bool
+    """Whether a loop over the sampler is under way, and has batches left."""
+    is_managed: bool
+    """Whether the script has saved the position, or has skipped to one."""
+    has_uneven_steps: bool
+
+    @classmethod
+    def of(cls, sampler: ShardedSampler) -> "SamplerUse":
+        """Describe a sampler without changing it."""
+        return cls(
+            sampler._counted,
+            sampler._budget * sampler.size if sampler._budget else sampler._division.per_step,
+            sampler._position.consumed > 0 and (sampler._in_batch or not sampler._looped),
+            sampler._is_managed,
+            sampler._has_uneven_steps,
+        )
+
+
+def live_samplers() -> list[ShardedSampler]:
+    """Return the samplers that exist in this process."""
+    return [x for reference in _samplers.valuerefs() if (x := reference()) is not None]
 
 
 def _check_batching(
