@@ -1,24 +1,41 @@
 """Run a ``TensorCodec``, and check what it returns without reading any values."""
 
+from collections.abc import Callable
 from typing import Any
 
 import numpy as np
 import torch
 
+from hpc_dl.comm.base import warn_once
 from hpc_dl.compress.base import Bytes, Floats, TensorCodec
 from hpc_dl.core.arrays import torch_view
 from hpc_dl.errors import OptionError
+
+#: Smaller batches run in a loop, where ``torch.vmap`` would save little.
+SMALLEST_BATCH = 8
+#: Payloads start at multiples of this many bytes, so that a codec can view them as any dtype.
+ALIGNMENT = 16
 
 
 class TensorKernels:
     """The checked methods of a ``TensorCodec``.
 
+    Args:
+        rank: This process's rank; only rank 0 logs warnings.
+
     Raises:
         OptionError: The codec's ``error_decay`` is not between 0 and 1.
     """
 
-    def __init__(self, codec: TensorCodec):
+    def __init__(self, codec: TensorCodec, rank: int = 0):
+        from hpc_dl.compress.chunked_topk import ChunkedTopK  # It imports this package.
+
         self._codec, self._name = codec, type(codec).__name__
+        # Subclasses are excluded, because they may encode differently.
+        self._chunked = codec if type(codec) is ChunkedTopK else None
+        self._rank = rank
+        self._unbatched: set[tuple[str, tuple[int, ...]]] = set()
+        """The methods and shapes that ``torch.vmap`` has rejected."""
         if not 0 <= codec.error_decay <= 1:
             raise OptionError(
                 f"{self._name} has error_decay={codec.error_decay}; give a number from 0 to 1"
@@ -38,13 +55,57 @@ class TensorKernels:
     def decode(self, payload: torch.Tensor, shape: tuple[int, ...]) -> torch.Tensor:
         """Return the values of a payload, which may be a slice of a message."""
         # The copy is aligned, so the codec can view its first bytes as any dtype.
-        values = self._codec.decode(payload.clone(), shape)
+        return self._decode_aligned(payload.clone(), shape)
+
+    def _decode_aligned(self, payload: torch.Tensor, shape: tuple[int, ...]) -> torch.Tensor:
+        values = self._codec.decode(payload, shape)
         if not _has_form(values, shape, torch.float32, payload.device):
             raise OptionError(
                 f"{self._name}.decode returned {_describe(values)}; it must return a float32 "
                 f"tensor of shape {shape} on {payload.device}"
             )
         return values
+
+    def encode_batch(self, batch: torch.Tensor) -> torch.Tensor:
+        """Return a row of bytes for each tensor in a batch; for ``ChunkedTopK``, each chunk."""
+        if self._chunked is not None:
+            return self._chunked.encode_chunks(batch)
+        return self._map("encode", tuple(batch.shape[1:]), self.encode, batch)
+
+    def decode_batch(self, payloads: torch.Tensor, shape: tuple[int, ...]) -> torch.Tensor:
+        """Return a tensor of this shape for each row of ``encode_batch``."""
+        if self._chunked is not None:
+            return self._chunked.decode_chunks(payloads, shape[0])
+        size = payloads.shape[1]
+        rows = torch.nn.functional.pad(payloads, (0, -size % ALIGNMENT))
+        return self._map("decode", shape, lambda row: self._decode_aligned(row[:size], shape), rows)
+
+    def _map(
+        self,
+        method: str,
+        shape: tuple[int, ...],
+        function: Callable[[torch.Tensor], torch.Tensor],
+        batch: torch.Tensor,
+    ) -> torch.Tensor:
+        """Apply a function to a copy of each tensor in a batch, with ``torch.vmap`` if possible."""
+        reason = None
+        if len(batch) >= SMALLEST_BATCH and (method, shape) not in self._unbatched:
+            try:
+                results: torch.Tensor = torch.vmap(function)(batch.clone())
+                return results
+            except (MemoryError, torch.OutOfMemoryError):
+                raise  # A loop on this rank alone might round differently from the other ranks.
+            except Exception as error:  # If the codec itself is at fault, the loop raises again.
+                reason = str(error).partition(". ")[0]
+        results = torch.stack([function(x.clone()) for x in batch.unbind()])
+        if reason is not None:
+            self._unbatched.add((method, shape))
+            warn_once(
+                self._rank,
+                f"{self._name}.{method} runs once for each payload, which is slow on many ranks; "
+                f"to run in batches, it must support torch.vmap ({reason})",
+            )
+        return results
 
     def encode_array(self, x: Floats) -> Bytes:
         """Encode a NumPy array, which stays unchanged."""

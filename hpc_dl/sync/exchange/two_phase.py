@@ -43,6 +43,15 @@ def uses_flat_collectives(comm: Communicator) -> TypeGuard[BaseCommunicator]:
     return comm.size > BATCHED_RANKS and isinstance(comm, BaseCommunicator)
 
 
+def prefers_two_phases(gathered: float, two_phases: float) -> bool:
+    """Choose between an all-gather and two phases, given the bytes that each would send.
+
+    Two phases compress twice, which costs accuracy, so they must more than halve the bytes. With
+    equal shards, they do from five ranks on.
+    """
+    return gathered > 2 * two_phases
+
+
 class ShardedExchange(Exchange):
     """An exchange in which each rank sums one shard, and keeps a server residual for it."""
 
@@ -57,7 +66,12 @@ class ShardedExchange(Exchange):
                 loaded one becomes an ordinary residual.
         """
         size = self.comm.size
-        self._shards = [share_bounds(self.unit.size, rank, size, align) for rank in range(size)]
+        shards = [share_bounds(self.unit.size, rank, size, align) for rank in range(size)]
+        self._set_shards(shards, summed)
+
+    def _set_shards(self, shards: list[tuple[int, int]], summed: bool = True) -> None:
+        """Give each rank its range of the bucket, and start with a zero server residual."""
+        self._shards = shards
         self._lo, self._hi = self._shards[self.comm.rank] if summed else (0, 0)
         self._server = self.memory.residual(self.scheme.residual, self._hi - self._lo)
         here = (self._lo <= self._gaps) & (self._gaps < self._hi)
