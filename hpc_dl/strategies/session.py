@@ -89,13 +89,6 @@ class StrategySession:
         strategy.check(self._group.comm.size)
         if not stays_alone(self._group.comm) or isinstance(strategy, DiLoCo | SparseLoCo):
             check_compression(strategy, policy)
-        if isinstance(strategy, SparseLoCo) and self._group.comm.size > strategy.most_workers():
-            warn_once(
-                self.rank,
-                f"{strategy} gathers every worker's payload, and with more than "
-                f"{strategy.most_workers()} workers sends more than 'diloco' does; use that, a "
-                "lower density, or sharded workers",
-            )
         self._saves_global_state, self._layout = saves_global_state, layout
         self._policy, self._label = policy, self._group.name(f"{label}.{strategy.name}", None)
         self._unfinished = current().unfinished

@@ -1,12 +1,12 @@
 """Run a ``TensorCodec``, and check what it returns without reading any values."""
 
+import warnings
 from collections.abc import Callable
 from typing import Any
 
 import numpy as np
 import torch
 
-from hpc_dl.comm.base import warn_once
 from hpc_dl.compress.base import Bytes, Floats, TensorCodec
 from hpc_dl.core.arrays import torch_view
 from hpc_dl.errors import OptionError
@@ -21,19 +21,19 @@ class TensorKernels:
     """The checked methods of a ``TensorCodec``.
 
     Args:
-        rank: This process's rank; only rank 0 logs warnings.
+        warn: Receives a message if the codec cannot run in batches.
 
     Raises:
         OptionError: The codec's ``error_decay`` is not between 0 and 1.
     """
 
-    def __init__(self, codec: TensorCodec, rank: int = 0):
+    def __init__(self, codec: TensorCodec, warn: Callable[[str], None] = warnings.warn):
         from hpc_dl.compress.chunked_topk import ChunkedTopK  # It imports this package.
 
         self._codec, self._name = codec, type(codec).__name__
         # Subclasses are excluded, because they may encode differently.
         self._chunked = codec if type(codec) is ChunkedTopK else None
-        self._rank = rank
+        self._warn = warn
         self._unbatched: set[tuple[str, tuple[int, ...]]] = set()
         """The methods and shapes that ``torch.vmap`` has rejected."""
         if not 0 <= codec.error_decay <= 1:
@@ -100,10 +100,9 @@ class TensorKernels:
         results = torch.stack([function(x.clone()) for x in batch.unbind()])
         if reason is not None:
             self._unbatched.add((method, shape))
-            warn_once(
-                self._rank,
+            self._warn(
                 f"{self._name}.{method} runs once for each payload, which is slow on many ranks; "
-                f"to run in batches, it must support torch.vmap ({reason})",
+                f"to run in batches, it must support torch.vmap ({reason})"
             )
         return results
 

@@ -6,6 +6,7 @@ says whether the sender's values were finite, and all ranks decode it to identic
 """
 
 from collections import defaultdict
+from functools import partial
 from itertools import pairwise
 from typing import Any, cast
 
@@ -81,7 +82,7 @@ class TensorCodecExchange(ShardedExchange):
         super().__init__(*args)
         rank = self.comm.rank
         self._codec = cast(TensorCodec, self.scheme.compressor)
-        kernels = TensorKernels(self._codec, rank)
+        kernels = TensorKernels(self._codec, partial(warn_once, rank))
         layout = self._choose_layout(kernels)
         self._whole = _MessageCodec(kernels, layout.runs, self.unit.size)
         self._two_phases = bool(layout.value_bounds)

@@ -189,8 +189,11 @@ def test_evaluating_does_not_change_how_far_the_model_moves(strategy):
     assert on_ranks(2, lambda rank: moved(9) / moved(72))[0] == pytest.approx(1, abs=0.05)
 
 
-@pytest.mark.parametrize("strategy", [STREAMING, SPARSE, "post_local:every=2,start=6"])
-def test_a_save_with_a_fragment_in_transit_resumes_exactly(strategy, tmp_path):
+@pytest.mark.parametrize(
+    ("strategy", "size"),
+    [(STREAMING, 2), (SPARSE, 2), (SPARSE, 8), ("post_local:every=2,start=6", 2)],
+)
+def test_a_save_with_a_fragment_in_transit_resumes_exactly(strategy, size, tmp_path):
     def run(folder, stop, saves):
         def main(rank):
             net, optimizer = begin(strategy, dtype=torch.float32)
@@ -201,7 +204,7 @@ def test_a_save_with_a_fragment_in_transit_resumes_exactly(strategy, tmp_path):
                 optimizer.finish()
             return vector(net)
 
-        return on_ranks(2, main)
+        return on_ranks(size, main)
 
     run(tmp_path / "resumed", 4, True)
     run(tmp_path / "resumed", 7, True)
@@ -297,13 +300,6 @@ def test_sparse_rounds_send_no_link_probes(name, probes):
         return monitor._can_probe
 
     assert on_ranks(2, main) == [probes] * 2
-
-
-def test_sparseloco_warns_of_too_many_workers(caplog):
-    warn_once.cache_clear()
-    assert make("sparseloco").most_workers() == 73
-    on_ranks(7, lambda rank: begin("sparseloco:density=1,bits=8"))
-    assert "with more than 6 workers sends more" in caplog.text
 
 
 def test_weights_that_are_set_after_loading_win_over_the_global_model():
