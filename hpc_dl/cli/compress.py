@@ -7,13 +7,15 @@ from typing import Any
 import click
 from rich.table import Table
 
-from hpc_dl.cli.output import console
-from hpc_dl.compress import Unit, names
+from hpc_dl.cli.output import WIDTH, console
+from hpc_dl.compress import Compressor, names
 from hpc_dl.compress.compatibility import device_support
 from hpc_dl.compress.registry import REQUIRED, SCHEME_OPTIONS, find, options_of
+from hpc_dl.errors import OptionError
+from hpc_dl.sync.savings import RANKS, SHAPE, nominal_ratio, traffic_ratio
 
-#: Compression ratios are computed for a matrix of this shape on this many ranks.
-SHAPE, RANKS = (1024, 1024), 4
+#: The world sizes for which ratios are listed by default.
+SIZES = (8, 64, 512)
 
 
 @click.group("compress")
@@ -28,33 +30,49 @@ def command() -> None:
 
 
 @command.command("list")
+@click.option(
+    "--ranks",
+    "sizes",
+    type=click.IntRange(2, 1 << 20),
+    multiple=True,
+    default=SIZES,
+    show_default=True,
+    help="Number of ranks or sharded workers for which to show the ratio (repeatable).",
+)
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
-def list_command(as_json: bool) -> None:
+def list_command(as_json: bool, sizes: tuple[int, ...] = SIZES) -> None:
     """List all compressors with their reduction class, ratio, options and supported devices.
 
-    The ratio compares the float32 size of a 1024 x 1024 matrix with the size of one rank's
-    encoding, on 4 ranks. It is omitted if it depends on the data or on a required option. Select a
-    compressor with compression="topk:ratio=0.01" in a script, or with --compression topk:ratio=0.01
-    in a bundled job.
+    The column "ratio" is nominal: it compares the float32 size of six 1024 x 1024 matrices with the
+    size of one rank's encoding. The columns "on N" compare the bytes of an all-reduce among N ranks
+    with those of the compressed exchange. A ratio is omitted if it depends on the data or on a
+    required option, or if the compressor does not support that many ranks. Select a compressor with
+    compression="topk:ratio=0.01" in a script, or with --compression topk:ratio=0.01 in a bundled
+    job.
 
     \b
     Examples:
       hpc-dl compress list
-      hpc-dl compress list --json
+      hpc-dl compress list --ranks 128 --json
     """
-    found = [_facts(name) for name in names()]
+    found = [_facts(name, sizes) for name in names()]
     if as_json:
         click.echo(json.dumps(found, indent=2, default=str))
         return
-    out = console(markup=False)
+    out = console(markup=False, width=WIDTH + 14 * len(sizes))
     table = Table(show_edge=False)
-    for title in ("name", "class", "ratio", "options and defaults", "description"):
-        table.add_column(title, justify="right" if title == "ratio" else "left")
+    figures = ("ratio", *(f"on {size}" for size in sizes))
+    for title in ("name", "class", *figures, "options and defaults", "description"):
+        table.add_column(title, justify="right" if title in figures else "left")
     for facts in found:
         options = ", ".join(f"{key}={value}" for key, value in facts["options"].items())
-        ratio = "" if facts["ratio"] is None else f"{facts['ratio']:.1f}"
-        table.add_row(facts["name"], facts["class"], ratio, options, facts["summary"])
+        ratios = [facts["ratio"], *(facts["ratio_by_ranks"][size] for size in sizes)]
+        cells = ["" if ratio is None else f"{ratio:.1f}" for ratio in ratios]
+        table.add_row(facts["name"], facts["class"], *cells, options, facts["summary"])
     out.print(table)
+    out.print(f"\ncompression ratios, for matrices of {SHAPE[0]} x {SHAPE[1]}:")
+    out.print(f"  ratio           of one rank's encoding, in a job of {RANKS} ranks")
+    out.print("  on N            of the traffic among N ranks, against an all-reduce")
     out.print("\nwith gradients on an accelerator:")
     for where in dict.fromkeys(facts["accelerators"] for facts in found):
         matching = [facts["name"] for facts in found if facts["accelerators"] == where]
@@ -66,18 +84,26 @@ def list_command(as_json: bool) -> None:
     out.print("  auto            measures the first steps and picks the fastest, which may be none")
 
 
-def _facts(name: str) -> dict[str, Any]:
+def _ratio_on(compressor: Compressor, size: int) -> float | None:
+    try:
+        return traffic_ratio(compressor, size)
+    except OptionError:  # It does not support this many ranks.
+        return None
+
+
+def _facts(name: str, sizes: tuple[int, ...]) -> dict[str, Any]:
     kind = find(name)
     options = options_of(kind)
-    unit = Unit.single("matrix", SHAPE)
-    ratio = None
+    ratio, by_ranks = None, dict.fromkeys(sizes)
     if getattr(kind, "fixed", True) and not any(value is REQUIRED for value in options.values()):
-        ratio = 4 * unit.size / kind().payload_bytes(unit, RANKS)
+        ratio = nominal_ratio(kind())
+        by_ranks = {size: _ratio_on(kind(), size) for size in sizes}
     summary = kind.summary or (inspect.getdoc(kind) or "").partition("\n")[0]
     return {
         "name": name,
         "class": kind.reduction.value,
         "ratio": ratio,
+        "ratio_by_ranks": by_ranks,
         "options": options,
         "error_feedback": kind.needs_feedback if isinstance(kind.needs_feedback, bool) else True,
         "accelerators": device_support(kind),

@@ -8,8 +8,8 @@ from rich.console import Console
 WIDTH = 160
 
 
-def console(markup: bool = True) -> Console:
-    """Return a console for standard output, which is `WIDTH` wide in a pipe or a file.
+def console(markup: bool = True, width: int = WIDTH) -> Console:
+    """Return a console for standard output, which is ``width`` wide in a pipe or a file.
 
     Args:
         markup: Whether ``[red]`` in a string is a style. The caller must then escape all names,
@@ -17,5 +17,5 @@ def console(markup: bool = True) -> Console:
     """
     made = Console(highlight=False, markup=markup, emoji=False)
     if not made.is_terminal and "COLUMNS" not in os.environ:
-        made.width = WIDTH
+        made.width = width
     return made

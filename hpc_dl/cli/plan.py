@@ -221,7 +221,7 @@ def command(
         spec = specs[0] if specs else "none"
         bandwidth = bandwidth or parse_bandwidth(ASSUMED["bandwidth"])
         cluster = Cluster(ranks or 0, per_node, bandwidth, latency, node_bandwidth)
-        request = MeshRequest(options, cluster, compute, tflops, spec, _fraction_sent)
+        request = MeshRequest(options, cluster, compute, tflops, spec)
         if model is not None:
             click.echo(request.for_model(model, lora).show(as_json))
             return
@@ -259,13 +259,6 @@ def command(
 
 def _ranks_needed(comparison: Comparison) -> float:
     return math.inf if comparison.chosen is None else comparison.chosen.ranks
-
-
-def _fraction_sent(spec: str) -> float:
-    """Return the bytes that four replicas exchange with a compression, relative to none."""
-    network = Cluster(4, 1, 1.0, 0.0, 1.0).network()
-    plain, compressed = _predict(_parameters(4 * SIDE**2), ["none", spec], network, StepLoad(1, 1))
-    return compressed.sent / plain.sent
 
 
 def _predict(

@@ -1,7 +1,6 @@
 """``hpc-dl plan --model``: turn options into a comparison of meshes, and that into a command."""
 
 import shlex
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple, cast
 
@@ -117,8 +116,6 @@ class MeshRequest(NamedTuple):
     compute: float
     tflops: float | None
     compression: str
-    fraction_sent: Callable[[str], float]
-    """Returns the fraction of the gradients' bytes that a compression leaves."""
 
     def for_model(self, name: str, lora: int | None = None) -> MeshPlan:
         """Compare the meshes for a model of Transformers, or for LoRA of the rank ``lora`` on it.
@@ -198,7 +195,6 @@ class MeshRequest(NamedTuple):
             OPTIMIZERS[options.optimizer],
             compute,
             spec,
-            1.0 if spec == "none" else self.fraction_sent(spec),
             kept_bytes(spec),
         )
         assert options.memory is not None

@@ -52,7 +52,7 @@ class Reduction(StrEnum):
     TWO_PHASE = "two-phase"
     """All-to-all of encoded shards, float32 sum, and all-gather of encoded sums."""
     GATHER = "gather"
-    """All-gather of the entries that each rank selected, or of its encoded tensors."""
+    """All-gather of selected entries or encoded tensors, or two phases among more ranks."""
 
 
 class Segment(NamedTuple):
@@ -200,9 +200,10 @@ class Compressor(ABC):
 class TensorCodec(Compressor):
     """Base class for compressors in plain torch, which run on the device of the gradients.
 
-    Each parameter is encoded to a number of bytes that depends only on its shape. The payloads are
-    all-gathered, and every rank decodes and averages all of them. The difference between a tensor
-    and its decoded payload is the residual of error feedback.
+    Each parameter is encoded to a number of bytes that depends only on its shape. A few ranks
+    all-gather the payloads. More ranks exchange them in two phases, for which parameters are sliced
+    along their first dimension. The difference between a tensor and its decoded payload is the
+    residual of error feedback.
 
     Nothing waits for the device unless the codec does, for example with ``item()`` or
     ``nonzero()``. Parameters without elements are never passed to it.
@@ -224,8 +225,8 @@ class TensorCodec(Compressor):
         """Return a flat uint8 tensor of ``payload_size(x.shape)`` elements, on the device of ``x``.
 
         Args:
-            x: A contiguous float32 tensor of finite values, in the parameter's shape. It includes
-                the residual, and may be overwritten.
+            x: A contiguous float32 tensor of finite values, in the shape of a parameter or of a
+                slice of it. It includes the residual, and may be overwritten.
         """
 
     @abstractmethod

@@ -9,13 +9,14 @@ import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from hpc_dl.compress import Policy, make, policy_of
+from hpc_dl.compress import make, policy_of
 from hpc_dl.core.arrays import Parameter
 from hpc_dl.errors import OptionError
 from hpc_dl.planning.layout import BUCKET_BYTES
 from hpc_dl.strategies import Strategy
 from hpc_dl.strategies import make as make_strategy
 from hpc_dl.strategies.allreduce import AllReduce
+from hpc_dl.strategies.diloco import SparseLoCo
 from hpc_dl.strategies.server.protocol import Rules
 from hpc_dl.sync.auto.cost import MeasuredCosts, Prediction, StepLoad, predict
 from hpc_dl.sync.auto.links import Links, rounds
@@ -90,11 +91,6 @@ def _diloco(strategy: Any, traffic: StrategyTraffic, reduced: Prediction) -> flo
     return _in_fragments(strategy, traffic, reduced.step - traffic.load.compute)
 
 
-def _sparseloco(strategy: Any, traffic: StrategyTraffic, reduced: Prediction) -> float:
-    payload = traffic.weights * strategy.bits_per_parameter / 32
-    return _in_fragments(strategy, traffic, traffic.messages((traffic.ranks - 1) * payload))
-
-
 def _agreement(traffic: StrategyTraffic) -> float:
     """Return the latency of agreeing on an average and exchanging its sample weights."""
     return 2 * rounds(traffic.nodes) * traffic.links.latency
@@ -167,7 +163,7 @@ PRICES: Mapping[str, tuple[Price, Copies]] = {
     "local_sgd": (_periodic, _fixed(5)),
     "post_local": (_periodic, _fixed(5)),
     "diloco": (_diloco, _fixed(3)),
-    "sparseloco": (_sparseloco, _fixed(4)),
+    "sparseloco": (_diloco, _fixed(4)),
     "fedavg": (_periodic, _fixed(5)),
     "easgd": (_periodic, _fixed(5)),
     "round_robin": (_round_robin, _fixed(7)),
@@ -257,9 +253,11 @@ class CompressionCosts:
         return MeasuredCosts(network, exchanges, self._casts)
 
 
-def plan_of(measured: MeasuredStep, compression: str) -> BucketPlan:
-    """Return the bucket plan of a run's gradients with the given compression."""
-    policy: Policy = policy_of(make(compression))
+def plan_of(
+    measured: MeasuredStep, compression: str, strategy: Strategy | None = None
+) -> BucketPlan:
+    """Return the bucket plan of a run's gradients with a compression, or the strategy's own."""
+    policy = strategy.policy() if isinstance(strategy, SparseLoCo) else policy_of(make(compression))
     last = measured.parameters[-1]
     flags = Parameter(FLAGS, (len(measured.parameters) + 1,), policy.wire_format(*last).dtype)
     return plan_buckets([*measured.parameters, flags], BUCKET_BYTES, policy, plain=(FLAGS,))
@@ -284,13 +282,15 @@ def predict_ranks(
     strategies = {name: make_strategy(name) for name, _ in pairs}
     for strategy in strategies.values():
         price(strategy)  # Fail early if it cannot be modeled.
-    plans = {spec: plan_of(measured, spec) for _, spec in pairs}
+    # SparseLoCo accepts no compression besides its own.
+    pairs = [(n, "none" if isinstance(strategies[n], SparseLoCo) else spec) for n, spec in pairs]
+    plans = {(name, spec): plan_of(measured, spec, strategies[name]) for name, spec in pairs}
     work = CompressionCosts([*plans.values()])
     costs = {size: work.costs(measured, size) for size in ranks}
     found = []
-    for name, spec in pairs:
+    for (name, spec), plan in plans.items():
         for size in ranks:
-            step, copies = _predict(measured, size, strategies[name], plans[spec], costs[size])
+            step, copies = _predict(measured, size, strategies[name], plan, costs[size])
             bytes_kept = sum(p.size for p in measured.parameters) * (kept(spec) + 4 * copies)
             memory = measured.memory + bytes_kept
             found.append(Outlook(size, name, spec, step, measured.compute / step, memory))

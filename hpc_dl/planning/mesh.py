@@ -1,13 +1,16 @@
 """Compare the layouts of ``hvd.parallelize`` by their memory use and step time."""
 
+import functools
 import math
 from collections.abc import Iterator
 from typing import NamedTuple, cast
 
+from hpc_dl.compress import make
 from hpc_dl.planning.layout import MOST_RANKS, Candidate, Comparison, MemoryUse, search
 from hpc_dl.planning.scenario import Cluster
 from hpc_dl.planning.transformer import Transformer
 from hpc_dl.sync.auto.cost import Prediction
+from hpc_dl.sync.savings import traffic_ratio
 from hpc_dl.world.layout import Layout, layouts
 
 #: The bytes of a master weight, of its gradient and of each of its optimizer states.
@@ -41,8 +44,6 @@ class Training(NamedTuple):
     compute: float = 1.0
     """The seconds in which a rank computes a step, without communication and recomputation."""
     compression: str = "none"
-    sent: float = 1.0
-    """The fraction of the gradients' bytes that compression leaves."""
     kept: int = 0
     """The bytes of compression state per gradient element."""
 
@@ -257,7 +258,7 @@ def mesh_step(training: Training, layout: MeshLayout, cluster: Cluster) -> Predi
     gathers = 1 if stages > 1 else 2 * count
     nbytes = params * gathers * element + trained * count * MASTER
     sharded = ring(nbytes, shard, tensor, (gathers + count) * layers)
-    nbytes = 2 * trained / shard * MASTER * training.sent
+    nbytes = 2 * trained / shard * MASTER / _ratio(training.compression, replicas)
     averaged = ring(nbytes, replicas, tensor * shard * stages, 2 * layers)
 
     forward = FROZEN_FORWARD if model.adapter else FORWARD
@@ -267,6 +268,14 @@ def mesh_step(training: Training, layout: MeshLayout, cluster: Cluster) -> Predi
     step = max(busy + exposed, sharded[1] + averaged[1]) + busy * (stages - 1) / count
     sent, network = map(sum, zip(in_layers, between, sharded, averaged, strict=True))
     return Prediction(training.compression, sent, network, 0.0, step)
+
+
+@functools.cache
+def _ratio(compression: str, replicas: int) -> float:
+    """Return the factor by which a compression cuts the traffic between replicas on GPUs."""
+    if replicas == 1 or compression == "none":
+        return 1.0
+    return traffic_ratio(make(compression).compressor, replicas, resident=True)
 
 
 def compare_meshes(

@@ -85,6 +85,10 @@ class OptimizerCompression:
         """
         self.check_loaded(reducer)
         warn_of_complex(self.policy, parameters_of(reducer).values(), self._group.comm.rank)
+        if reducer.compression is not None:
+            from hpc_dl.sync.savings import warn_of_low_ratios
+
+            warn_of_low_ratios(self._group.comm, reducer)
         self._reducers[name] = reducer
         if self._loss is not None:
             report_loss([reducer], self._loss)

@@ -190,6 +190,7 @@ class Chooser:
             network,
             dict(zip(schemes, agreed, strict=True)),
             dict(zip(casts, figures[len(exchanges) :], strict=True)),
+            resident,
         )
         # On an accelerator, the kernels of compression compete with those of backward.
         load = StepLoad(compute, backward, spare_core=not (shared_core or resident))

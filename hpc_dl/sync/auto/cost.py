@@ -20,6 +20,7 @@ from hpc_dl.comm.protocol import Array
 from hpc_dl.compress import Scheme, Unit
 from hpc_dl.sync.bucket_compression import compression_unit
 from hpc_dl.sync.exchange.hierarchical import prefers_hierarchy, supports_hierarchy
+from hpc_dl.sync.exchange.volume import bytes_per_rank
 from hpc_dl.sync.reducer import BucketPlan
 
 #: The number of concurrent messages per rank, as in ``comm.mpi``.
@@ -143,6 +144,8 @@ class MeasuredCosts(NamedTuple):
     exchanges: Mapping[Scheme, ExchangeCost]
     casts: Mapping[str, float]
     """The seconds per byte of float32 to cast to each dtype and back."""
+    resident: bool = False
+    """Whether payloads stay on the device; see ``is_resident``."""
 
 
 class StepLoad(NamedTuple):
@@ -230,9 +233,11 @@ def _dense_cost(size: int, dtype: str, nbytes: int, cast: bool, costs: MeasuredC
 def _unit_cost(scheme: Scheme, unit: Unit, costs: MeasuredCosts) -> _Cost:
     exchange, network = costs.exchanges[scheme], costs.network.for_scheme(scheme)
     slices = costs.network.size // network.size
-    payload = scheme.compressor.payload_bytes(unit, network.size) / slices
-    calls = [call._replace(nbytes=call.nbytes * payload) for call in exchange.calls]
-    sent, seconds = sum(map(network.sent, calls)), sum(map(network.seconds, calls))
+    own = unit if slices == 1 else Unit.single(unit.label, (-(-unit.size // slices),))
+    sent = bytes_per_rank(scheme.compressor, own, network.size, costs.resident)
+    # The measured bucket had another size, and shows only how the bytes divide among the calls.
+    scale = sent / (sum(map(network.sent, exchange.calls)) or 1.0)
+    seconds = sum(network.seconds(c._replace(nbytes=c.nbytes * scale)) for c in exchange.calls)
     if slices > 1:
         seconds += costs.network.node.seconds(4 * unit.size)
     return _Cost(sent, seconds, 4 * unit.size / slices * exchange.seconds, 0.0)

@@ -12,7 +12,7 @@ import numpy as np
 
 from hpc_dl.comm import Communicator, Op
 from hpc_dl.comm.streams import is_resident, seconds_of
-from hpc_dl.compress import Codec, Scheme, Sparsifier, Unit
+from hpc_dl.compress import Codec, Scheme, Sparsifier, TensorCodec, Unit
 from hpc_dl.core.arrays import type_named
 from hpc_dl.core.averages import median
 from hpc_dl.sync.auto.cost import ExchangeCost, LinearCost, Network, SimulatedCommunicator
@@ -243,6 +243,9 @@ def _seconds(
 
 def _unit(scheme: Scheme, size: int, elements: int) -> Unit:
     """Create a matrix that splits into equal shards, and is nearly square if there are few."""
+    if isinstance(scheme.compressor, TensorCodec):  # Its slices have a power of two of rows.
+        rows = 1 << (max(1, elements // (size * RECORD_VALUES)).bit_length() - 1)
+        return Unit.single("measured", (size * rows, RECORD_VALUES))
     align = scheme.compressor.align if isinstance(scheme.compressor, Codec) else 1
     if size > BATCHED_RANKS and HEADER_FIELDS.get(type(scheme.compressor)) == 0:
         align = RECORD_VALUES

@@ -89,6 +89,17 @@ def test_list_has_each_compressor_with_its_ratio() -> None:
     assert all(item["summary"] and item["class"] for item in facts.values())
 
 
+def test_list_and_plan_agree_on_the_ratio_at_a_size() -> None:
+    done = run("compress", "list", "--ranks", "4", "--ranks", "64", "--ranks", "40000", "--json")
+    listed = {item["name"]: item["ratio_by_ranks"] for item in json.loads(done.stdout)}
+    assert listed["topk"] == pytest.approx({"4": 5, "64": 10, "40000": 10}, rel=0.01)
+    assert set(listed["threshold"].values()) == {None}
+    found = rows(*(f"--compression={name}" for name in ("none", "topk", "terngrad")), ranks=64)
+    for name, row in found.items():
+        assert found["none"]["sent"] / row["sent"] == pytest.approx(listed[name]["64"], rel=0.01)
+    assert run("compress", "list", "--ranks", "1").exit_code == 2
+
+
 def test_list_is_readable_in_a_pipe() -> None:
     """As wide as its lines: each compressor has one, and none is wrapped."""
     done = subprocess.run(

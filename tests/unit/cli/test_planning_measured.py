@@ -68,6 +68,15 @@ def test_strategies_send_less_often_or_to_fewer(tmp_path: Path) -> None:
     assert alone == 0
 
 
+@pytest.mark.parametrize(("ranks", "ratio"), [(4, 18), (24, 35), (512, 35)])
+def test_sparseloco_is_priced_by_its_exchange(tmp_path: Path, ranks: int, ratio: int) -> None:
+    options = (*NONE, "--ranks", str(ranks), "--strategy=diloco:every=8")
+    sparse = "sparseloco:every=8,density=0.125,bits=2"
+    found = steps(tmp_path, *options, f"--strategy={sparse}", links=Links(10.0, 0.0, 0.0))
+    dense = found["diloco:every=8", ranks]["step"]
+    assert dense / found[sparse, ranks]["step"] == pytest.approx(ratio, rel=0.06)
+
+
 def test_the_command_line_replaces_what_was_measured(tmp_path: Path) -> None:
     options = (*NONE, "--strategy", "allreduce", "--ranks", "16")
     slow = steps(tmp_path, *options)["allreduce", 16]
