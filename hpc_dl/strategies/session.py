@@ -4,6 +4,7 @@ import copy
 import logging
 import os
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any, NoReturn
 
 import numpy as np
@@ -45,6 +46,9 @@ from hpc_dl.sync.traffic import sum_traffic
 from hpc_dl.world import CallSignature, Group, ProcessSet, current
 
 log = logging.getLogger("hpc_dl.strategies")
+
+#: Averages a flat array over the ranks that have trained, or returns None if none has. Collective.
+AverageOfTrained = Callable[[Array], Array | None]
 
 
 class StrategySession:
@@ -112,6 +116,8 @@ class StrategySession:
         """The steps that were taken before the strategy last restarted."""
         self._final_checksum: int | None = None
         """The checksum of the weights when ``finish`` last returned, if it is known."""
+        self.after_finish: Callable[[AverageOfTrained], None] | None = None
+        """Lets an adapter equalize what the model's outputs depend on besides its parameters."""
 
     @property
     def rank(self) -> int:
@@ -236,7 +242,7 @@ class StrategySession:
             self._layout,
         )
         other._samples, other._past = self._samples, self.traffic()
-        other._earlier_steps = self.steps_so_far()
+        other._earlier_steps, other.after_finish = self.steps_so_far(), self.after_finish
         return other
 
     def _get_runner(self, model: Model, trains: bool) -> StrategyRunner | None:
@@ -492,10 +498,18 @@ class StrategySession:
         if isinstance(runner, GlobalModelRunner):
             self._equalize(self._device_model or model)
         self._unfinished.pop(self._key, None)
-        self.finished = True
+        has_trained, self.finished = not self.finished, True
         if announced is not None and (mismatch := announced.wait()) is not None:
             raise mismatch
+        if self.after_finish is not None:
+            self.after_finish(partial(self._average_of_trained, float(has_trained)))
         return {} if runner is None else runner.lost
+
+    def _average_of_trained(self, weight: float, values: Array) -> Array | None:
+        if isinstance(self._runner, SingleRank | None):
+            return None
+        name = f"{self._label}.statistics.{len(values)}"  # The ranks compare the name.
+        return mean_of_ranks(self._group, name, values * weight, weight)
 
     def _equalize(self, model: Model) -> None:
         """Give all ranks the weights of rank 0, if the script has set others since the last round.

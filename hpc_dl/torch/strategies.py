@@ -15,6 +15,7 @@ from typing import Any, NamedTuple, overload
 
 import numpy as np
 import torch
+from torch.nn.modules.batchnorm import _NormBase
 from torch.utils.hooks import RemovableHandle
 
 from hpc_dl.checkpoint.snapshot import device_digests
@@ -34,7 +35,7 @@ from hpc_dl.strategies.allreduce import AllReduce
 from hpc_dl.strategies.flat import AcceleratorModel, Flat, ParameterAccess
 from hpc_dl.strategies.local_sgd import PostLocal
 from hpc_dl.strategies.periodic import GLOBAL_WEIGHTS, OUTER_MOMENTUM
-from hpc_dl.strategies.session import StrategySession, are_equal
+from hpc_dl.strategies.session import AverageOfTrained, StrategySession, are_equal
 from hpc_dl.sync import Saved, Traffic
 from hpc_dl.sync.optimizer_compression import warn_of_unused_state
 from hpc_dl.sync.reducer import BUCKET_BYTES, DEVICE_BUCKET_BYTES
@@ -53,7 +54,7 @@ from hpc_dl.torch.parameters import (
     using_rates,
     with_mixins,
 )
-from hpc_dl.torch.patches import is_read_by_scaler, keep_compiling, with_attribute
+from hpc_dl.torch.patches import find_norm_layers, is_read_by_scaler, keep_compiling, with_attribute
 from hpc_dl.torch.server_optimizer import ELEMENTWISE_OPTIMIZERS, Recipe, ShardOptimizer
 from hpc_dl.torch.sync.chunk_hooks import ChunkHooks, Gradients, can_hook
 from hpc_dl.torch.sync.patches import split_compiled_graphs
@@ -89,11 +90,13 @@ def wrap_with_strategy(
     compression: Any,
     process_set: ProcessSet,
     layout: str = "",
+    sharded_model: torch.nn.Module | None = None,
 ) -> Any:
     """Wrap an optimizer; the result shares its parameters, options and state.
 
     Args:
         layout: Describes which rank holds which shard, if the workers are sharded.
+        sharded_model: The model of a sharded worker.
 
     Raises:
         OptionError: The strategy does not support the optimizer or one of the options.
@@ -135,6 +138,11 @@ def wrap_with_strategy(
         strategy, compression, process_set, "torch", saves_global_state=False, layout=layout
     )
     wrapped._strategy_session.warn_of_worse_loss(kind)
+    if sharded_model is None:
+        layers = find_norm_layers(p for _, p in named)
+        wrapped._strategy_session.after_finish = partial(_average_statistics, layers)
+    else:
+        wrapped._strategy_session.after_finish = partial(_finish_sharded, sharded_model)
     wrapped._model = TorchModel(wrapped, kind, named, strategy.optimizer is not Place.WORKER)
     if loaded_before:
         wrapped._model.receive(loaded_before)
@@ -149,6 +157,34 @@ def wrap_with_strategy(
     if process_set.size() > 1:
         wrapped._inner_hooks = before_inner_steps(wrapped, _refuse_inner_step)
     return wrapped
+
+
+def _average_statistics(modules: Iterable[torch.nn.Module], average: AverageOfTrained) -> None:
+    """Average the running statistics of normalization layers, in one collective."""
+    buffers = [
+        _local(x)
+        for layer in modules
+        if isinstance(layer, _NormBase)
+        for x in (layer.running_mean, layer.running_var, layer.num_batches_tracked)
+        if x is not None and not x.is_meta
+    ]
+    if not buffers:
+        return
+    mean = average(np.concatenate([x.astype(np.float64).ravel() for x in copy_to_host(buffers)]))
+    if mean is not None:
+        parts = _as_tensor(mean).split([x.numel() for x in buffers])
+        for buffer, part in zip(buffers, parts, strict=True):
+            buffer.copy_(part.to(buffer.dtype).view(buffer.shape))
+
+
+def _finish_sharded(model: torch.nn.Module, average: AverageOfTrained) -> None:
+    """Make a sharded worker compute with the final weights and statistics."""
+    from torch.distributed.fsdp import FSDPModule  # slow to import
+
+    for module in model.modules():
+        if isinstance(module, FSDPModule):
+            module.reshard()  # After an evaluation, FSDP keeps the weights that it has gathered.
+    _average_statistics(model.modules(), average)
 
 
 def _check_independent(
@@ -280,7 +316,7 @@ class _StrategyOptimizer(SharedParamGroups):
         """End a training period. Every rank must call it, after any number of steps.
 
         A rank that finishes early keeps communicating until all have finished. Afterwards all ranks
-        have the same weights, and training may continue.
+        have the same weights and batch normalization statistics, and training may continue.
 
         Returns:
             The ranks that were lost in this period, mapped to the steps that each had taken.

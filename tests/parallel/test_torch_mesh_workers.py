@@ -320,6 +320,14 @@ def test_steps_between_rounds_stay_within_the_worker(ranks):
         assert_same(other, run.weights())
 
 
+def test_finish_replaces_the_weights_that_an_evaluation_has_gathered(ranks):
+    run = Run("node", ranks, DILOCO).train(0, MIDDLE)
+    with torch.no_grad():
+        run.model(**batch(0, 0))
+        losses = hvd.allgather(run.finish().model(**batch(0, 0))["loss"][None])
+    assert (losses == losses[0]).all()
+
+
 def test_removing_a_process_set_finishes_its_strategy():
     needs_workers()
     before = set(current().unfinished)

@@ -160,3 +160,24 @@ def test_ranks_stay_in_step_when_a_grad_scaler_skips_on_one(spec, fused, clips, 
     assert scaler.get_scale() == (1024 if hvd.rank() else 512)
     assert equal_on_all_ranks(net)
     assert furthest(net, run(scales=False)[0]) < 1e-6
+
+
+@pytest.mark.parametrize("idle", [(), (0,)])
+@pytest.mark.parametrize("spec", ["diloco", "gossip", "parameter_server", "allreduce:delayed=1"])
+def test_finish_averages_the_batch_norm_statistics_of_ranks_that_trained(spec, idle, device):
+    torch.manual_seed(0)
+    net = torch.nn.Sequential(torch.nn.Linear(3, 3), torch.nn.BatchNorm1d(3)).to(device)
+    other, x = torch.nn.BatchNorm1d(3), torch.randn(8, 3).to(device)
+    other.running_mean += hvd.rank()
+    optimizer = hvd.DistributedOptimizer(torch.optim.SGD(net.parameters(), 0.1), strategy=spec)
+    for _ in range(0 if hvd.rank() in idle else 2 + hvd.rank()):
+        optimizer.zero_grad()
+        net(x * (1 + hvd.rank())).sin().mean().backward()
+        optimizer.step()
+    own = net[1].running_var.clone()
+    optimizer.finish()
+    trained = hvd.allgather(own[None])[len(idle) :]
+    torch.testing.assert_close(net[1].running_var, trained.mean(0) if len(trained) else own)
+    outputs = hvd.allgather(net.eval()(x).detach()[None])
+    assert (outputs == outputs[0]).all()
+    assert (other.running_mean == hvd.rank()).all()

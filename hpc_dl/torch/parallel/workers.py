@@ -88,7 +88,7 @@ class Workers:
             MismatchError: The workers have different models.
         """
         comm, rows = current().comm, np.asarray(ranks).reshape(len(ranks), -1)
-        self.rounds = rounds
+        self.rounds, self._model = rounds, model
         self._number, self._count = int(np.argwhere(rows == comm.rank)[0, 0]), len(rows)
         self._process_set = add_partition(rows.T.tolist())
         shards = check_parameters(self._process_set.group(), describe_shards(model))
@@ -137,7 +137,7 @@ class Workers:
                 )
         named = [(names.get(id(p), name), p) for name, p in named]
         wrapped = wrap_with_strategy(
-            optimizer, named, strategy, compression, self._process_set, self._layout
+            optimizer, named, strategy, compression, self._process_set, self._layout, self._model
         )
         reference = weakref.ref(wrapped)
 
