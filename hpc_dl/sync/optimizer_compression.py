@@ -344,6 +344,18 @@ class OptimizerCompression:
         self._loss = loss
         report_loss(self._reducers.values(), loss)
 
+    def rescale(self, factor: Any) -> None:
+        """Follow a change of the loss scale, between two steps; see ``Exchange.rescale``."""
+        for reducer in self._reducers.values():
+            if reducer.compression is not None:
+                reducer.compression.rescale(factor)
+        scaled = {name: state for name, state in self._unattached.items() if _FLAT_KEYS & {*state}}
+        if scaled and (factor := float(factor)) != 1:
+            for name, state in scaled.items():  # Snapshots and the script may share these arrays.
+                self._unattached[name] = state | {
+                    k: state[k] * factor for k in _FLAT_KEYS & {*state}
+                }
+
     def traffic(self) -> Traffic:
         """Return the steps, bytes sent and seconds waited so far."""
         now = sum_traffic(reducer.traffic() for reducer in self._reducers.values())

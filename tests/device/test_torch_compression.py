@@ -189,7 +189,17 @@ def test_an_overflow_on_one_rank_reaches_all_scalers_and_leaves_no_trace(spec, d
     assert scaler.get_scale() == 2.0
     assert furthest(training.net, weights) == 0
     for name, state in training.optimizer.compression_state().items():
-        np.testing.assert_equal(state, before[name] | {"step": state["step"]})
+        halved = {key: before[name][key] / 2 for key in state.keys() & {"residual", "server"}}
+        np.testing.assert_equal(state, before[name] | halved | {"step": state["step"]})
+
+
+def test_residuals_follow_the_loss_scale_without_a_synchronization(device, counted):
+    training, scaler = Training("int4", device), torch.amp.GradScaler(device.type)
+    scaler.scale(training.model(training.inputs[0])).backward()
+    scaler.step(training.optimizer)
+    with counted() as c:
+        scaler.update()
+    assert c.syncs == 0, c
 
 
 def test_the_guard_reads_its_statistics_a_step_later(device, counted):

@@ -165,6 +165,50 @@ def test_a_step_with_an_infinite_gradient_leaves_no_trace(device):
     assert_nothing_is_lost(model, state, (0, 1, 3))
 
 
+@pytest.mark.parametrize("uses_ddp", [True, False])
+@pytest.mark.parametrize("compression", ["int4:error_feedback=int8", "dgc:ratio=0.05"])
+def test_residuals_follow_the_loss_scale(compression, uses_ddp, device):
+    """Scales are powers of two, so a run ends as one with a constant scale does."""
+
+    def run(constant):
+        if uses_ddp:
+            model, optimizer, _ = make(compression, device=device)
+        else:
+            model = Given().to(device)
+            sgd = torch.optim.SGD(model.parameters(), lr=1.0)
+            optimizer = hvd.DistributedOptimizer(sgd, compression=compression)
+        scaler = torch.amp.GradScaler(device.type, init_scale=64.0, growth_interval=2)
+        unrelated = torch.amp.GradScaler(device.type)
+        for step in range(7):
+            optimizer.zero_grad()
+            scaler.scale(model(step) * (torch.inf if step in (3, 4) else 1)).backward()
+            scaler.step(optimizer)
+            scaler.update(constant)
+            unrelated.scale(torch.ones((), device=device))
+            unrelated.update(constant or 2.0**step)
+        return list(model.parameters())
+
+    torch.testing.assert_close(run(None), run(64.0), rtol=0, atol=0)
+
+
+@pytest.mark.parametrize(
+    ("mode", "compression"),
+    list(zip(MODES, ["int4", "onebit", "topk", [("b", "none"), ("*", "qsgd")]], strict=True)),
+)
+def test_a_resumed_run_compresses_the_same_buckets(mode, compression, device):
+    """A new DDP model starts with one large bucket, in which blocks would fall differently."""
+    whole, optimizer, _ = make(compression, MODES[mode], device)
+    take(whole, optimizer, range(7))
+    weights, saved = Given().state_dict(), {}
+    for steps in (range(3), [3], range(4, 7)):
+        model, optimizer, state = make(compression, MODES[mode], device)
+        model.module.load_state_dict(weights)
+        state.load_state_dict(saved)
+        take(model, optimizer, steps)
+        weights, saved = model.module.state_dict(), state.state_dict()
+    torch.testing.assert_close(weights, whole.module.state_dict())
+
+
 def test_a_checkpointer_keeps_the_state_of_each_rank(tmp_path):
     folder = hvd.broadcast_object(tmp_path)
     model, optimizer, state = make("onebit")

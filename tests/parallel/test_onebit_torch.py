@@ -188,9 +188,7 @@ def test_a_step_that_a_scaler_skips_is_not_counted(at, rows):
     net, reference = model(torch.float32), model(torch.float32)
     options = {"freeze_step": 2, "compression": "none"}
     optimizer, other = distributed(net, **options), distributed(reference, **options)
-    scaler = torch.amp.GradScaler(
-        "cpu", init_scale=8.0, growth_interval=10**6, backoff_factor=0.99999
-    )
+    scaler = torch.amp.GradScaler("cpu", init_scale=8.0, growth_interval=10**6)
     for step in range(8):
         optimizer.zero_grad()
         loss = loss_of(net, *shard(step, rows, torch.float32))
@@ -204,7 +202,6 @@ def test_a_step_that_a_scaler_skips_is_not_counted(at, rows):
         scaler.update()
     assert optimizer.steps == 7
     train(reference, other, [s for s in range(8) if s != at], rows)
-    # The momentum was taken on another scale until then, by a hundred thousandth.
     assert furthest(net, reference) <= 1e-4
     assert equal_on_all_ranks(net)
 

@@ -51,7 +51,6 @@ TORCH = {
         "GradScaler._unscale_grads_(optimizer, *)",
         "GradScaler._unscale_grads_: return per_device_found_inf._per_device_tensors",
         "GradScaler.scale: return outputs * ",
-        "GradScaler.step(optimizer*)",
         "GradScaler.step: getattr(optimizer, '_step_supports_amp_scaling'",
         "GradScaler.unscale_: self._unscale_grads_(",
     ),

@@ -163,6 +163,9 @@ class HierarchicalExchange(Exchange):
             bucket += self._carry
             self._carry = None
 
+    def _scaled_state(self) -> list[Any]:
+        return [*super()._scaled_state(), *self._inner._scaled_state(), self._carry]
+
     # --- saving and loading ---------------------------------------------------------
 
     def _arrays(self) -> dict[str, Array]:

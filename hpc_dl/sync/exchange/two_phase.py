@@ -93,6 +93,9 @@ class ShardedExchange(Exchange):
             self._add_server_residual(bucket, new.server_residual, slice(self._lo, self._hi))
             new.server_residual[:] = 0
 
+    def _scaled_state(self) -> list[Any]:
+        return [*super()._scaled_state(), self._server]
+
     def _add_server_residual(self, bucket: Floats, residual: Floats, place: slice) -> None:
         """Add a residual of the average to a gradient, scaled up to survive the averaging."""
         bucket[place] += residual * np.float32(self.ranks)

@@ -1,6 +1,7 @@
 """Tests of state: it can be saved and loaded, and steps with NaN or infinity do not change it."""
 
 import copy
+import itertools
 import pickle
 import warnings
 from collections.abc import Callable
@@ -9,9 +10,13 @@ from typing import ClassVar
 import numpy as np
 import pytest
 
+from hpc_dl.comm import Communicator
 from hpc_dl.compress import Floats, Scheme, make, names
+from hpc_dl.sync.exchange import make_exchange
+from hpc_dl.testing import run_threads
 from hpc_dl.testing.compression.suite import (
     UNIT,
+    Claims,
     Gradients,
     Suite,
     Trace,
@@ -61,6 +66,27 @@ class StateConformance(Suite):
                 assert a.saved[-1].keys() == b.saved[-1].keys()
                 for key, array in a.saved[-1].items():
                     assert_same_bytes(array, b.saved[-1][key], f"{key} differs")
+
+    def test_state_follows_the_loss_scale(
+        self, scheme: Scheme, claims: Claims, steps: range
+    ) -> None:
+        """Residuals and momenta are rescaled; the compressor's own state must not need that."""
+        if not claims.follows_loss_scale:
+            pytest.skip("not claimed to follow the loss scale")
+
+        def main(comm: Communicator) -> list[Floats]:
+            exchange, scale, outs = make_exchange(comm, UNIT, scheme), 1.0, []
+            for number, factor in zip(steps, itertools.cycle((8.0, 0.25))):
+                bucket = noise()(comm.rank, number) * np.float32(scale)
+                exchange.run(bucket, number)
+                outs.append(bucket / np.float32(scale))
+                exchange.rescale(factor)
+                scale *= factor
+            return outs
+
+        size = self.sizes[-1]
+        unscaled = run_steps(scheme, size, noise(), steps)[0].outs
+        np.testing.assert_allclose(run_threads(size, main)[0], unscaled, claims.rounding, 1e-5)
 
     def test_saved_arrays_are_copies(self, scheme: Scheme, steps: range) -> None:
         """A later step must not change saved arrays."""

@@ -42,6 +42,8 @@ class Claims(NamedTuple):
     """Whether ``payload_bytes`` is exact for any input."""
     keeps_zero_rows: bool = False
     """Whether a row that is zero on all ranks stays exactly zero beside nonzero rows."""
+    follows_loss_scale: bool = False
+    """Whether the unscaled results stay the same when the loss scale changes by powers of two."""
 
 
 def unit_for(*shapes: tuple[int, ...]) -> Unit:

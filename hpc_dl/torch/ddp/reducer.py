@@ -16,6 +16,7 @@ import torch
 import torch.distributed as dist
 
 from hpc_dl.comm import Communicator, Op, SerialCommunicator
+from hpc_dl.comm.small_collectives import differs_across_ranks
 from hpc_dl.comm.streams import has_device_streams, is_resident, submit_on_device
 from hpc_dl.compress import Policy
 from hpc_dl.compress.device import stays_on_device
@@ -24,7 +25,7 @@ from hpc_dl.core.arrays.gpus import DeviceTimer, refuse_capture
 from hpc_dl.errors import OptionError
 from hpc_dl.sync import Reducer, Saved, Traffic
 from hpc_dl.sync.bucket_compression import BucketCompression
-from hpc_dl.sync.optimizer_compression import OptimizerCompression
+from hpc_dl.sync.optimizer_compression import OptimizerCompression, compressed_names
 from hpc_dl.sync.parameters import DeferredReplicaGuard, ParameterSpec, check_parameters
 from hpc_dl.sync.rank_state import CHOICE_KEY, with_current_names
 from hpc_dl.sync.reducer import BucketPlan, plan_buckets
@@ -32,6 +33,7 @@ from hpc_dl.sync.step_end import StepEnd
 from hpc_dl.sync.traffic import allreduce_bytes, sum_traffic
 from hpc_dl.torch.compression import CASTS
 from hpc_dl.torch.parameters import NamedParameters
+from hpc_dl.torch.patches import follow_loss_scale
 from hpc_dl.torch.sync.buckets import as_tensor, described, device_buffer
 from hpc_dl.torch.sync.reduction import allreduce_sparse
 from hpc_dl.world import CallSignature, Group
@@ -210,6 +212,10 @@ else:  # A torch without torch.distributed trains over the other communicators.
 
 #: DDP's default bucket size, in bytes.
 BUCKET_BYTES = 25 << 20
+#: The number of steps after which DDP has rebuilt its buckets, even with ``static_graph=True``.
+_REBUILT_AFTER = 2
+#: The entry, in the state of a bucket's first compressed parameter, that lists all its members.
+_BUCKET_KEY = "ddp_bucket"
 #: One communicator per process group, shared by its models, whose threads and ports last for the
 #: job. The group is kept alive too: a model that was its last owner would join its threads while
 #: holding the GIL, for which a gloo thread may be waiting.
@@ -233,7 +239,8 @@ class DdpReduction:
     """Averages the gradients of one model, bucket by bucket.
 
     After the first step, DDP rebuilds its buckets in the order in which gradients became ready. The
-    compression state moves with the gradients.
+    compression state moves with the gradients. A resumed run is compressed in the saved buckets
+    until then, because blocks, selections and random numbers depend on the bucket.
     """
 
     def __init__(
@@ -256,6 +263,7 @@ class DdpReduction:
         self._named, self._names = named, {id(p): name for name, p in named}
         self._group, self._process_group = Group(connect(process_group)), process_group
         self._compression = OptimizerCompression(self._group, policy)
+        follow_loss_scale(self._compression, (p for _, p in named))
         self._guard = DeferredReplicaGuard(self._group, guard)
         self._may_lack, self._excludes_joined = may_lack, excludes_joined
         self._divisor = process_group.size()
@@ -263,6 +271,8 @@ class DdpReduction:
         self._reduces = process_group.size() > 1 or policy.takes_momentum
         self._buckets: dict[str, DdpBucket] = {}
         """Maps each parameter to the bucket that holds its gradient."""
+        self._saved_buckets: list[tuple[int, ...]] = []
+        """The compressed buckets of the run that this one resumes, as indices into ``named``."""
         self._averaged: set[str] = set()
         """The first parameters of the modules that this step has averaged."""
         self._steps, self._waited, self._cast = 0, 0.0, Traffic(0, 0, 0.0)
@@ -284,6 +294,7 @@ class DdpReduction:
         if bucket.index() == 0:
             self._refuse_capture()
             self._steps += 1
+            self._update_saved_buckets()
             self._compare_replicas()
             self._divisor = self._count_ranks()
         names = [self._name(p) for p in parameters]
@@ -302,8 +313,12 @@ class DdpReduction:
             dtype = described("", gradients).dtype
             pairs = zip(names, parameters, strict=True)
             specs = [Parameter(name, tuple(p.shape), dtype) for name, p in pairs]
-            found, first = self._find(specs, gradients.device), bucket.index() == 0
-            reduce = partial(self._reduce, found, gradients, first)
+            parts, first = self._split_as_saved(specs), bucket.index() == 0
+            found = [self._find(part, gradients.device) for part in parts]
+            if parts == [specs]:
+                reduce = partial(self._reduce, found[0], gradients, first)
+            else:
+                reduce = partial(self._reduce_parts, found, _places(specs), gradients, first)
         last = began if bucket.is_last() else None
         return self._start(lambda: self._finish(reduce(), last), gradients.device)
 
@@ -422,6 +437,16 @@ class DdpReduction:
             compression.flush_residuals(bucket.results(gradients), Op.AVERAGE, 1.0)
         return gradients
 
+    def _reduce_parts(
+        self, parts: list[DdpBucket], places: dict[str, slice], gradients: torch.Tensor, first: bool
+    ) -> torch.Tensor:
+        """Average a bucket through copies that are laid out as ``parts``."""
+        for part in parts:
+            views = [gradients[places[p.name]] for p in part.parameters]
+            result = self._reduce(part, torch.cat(views), first and part is parts[0])
+            _copy(views, list(part.results(result).values()))
+        return gradients
+
     def _reduce_rows(self, name: str, p: torch.Tensor, gradient: torch.Tensor) -> torch.Tensor:
         """Average the sparse gradient of an embedding."""
         policy, group = self._compression.policy, self._group
@@ -449,6 +474,30 @@ class DdpReduction:
         return result
 
     # --- the buckets of DDP ---------------------------------------------------------
+
+    def _update_saved_buckets(self) -> None:
+        """Forget the saved buckets once DDP has rebuilt its own, or if the ranks' differ."""
+        if self._steps > _REBUILT_AFTER:
+            self._saved_buckets = []
+        elif self._steps == 1 and self._reduces:
+            comm, own = self._group.comm, np.array([hash(tuple(self._saved_buckets))], np.int64)
+            if comm.run(lambda: differs_across_ranks(comm, own)).any():
+                self._saved_buckets = []  # The first bucket's agreement explains what differs.
+
+    def _split_as_saved(self, parameters: list[Parameter]) -> list[list[Parameter]]:
+        """Divide a bucket into the saved buckets that it contains, and the rest."""
+        if not self._saved_buckets:
+            return [parameters]
+        numbers = self._numbers()
+        rest = {numbers[p.name]: p for p in parameters}
+        parts = []
+        for saved in self._saved_buckets:
+            if all(number in rest for number in saved):
+                parts.append([rest.pop(number) for number in saved])
+        return [*parts, list(rest.values())] if rest else parts
+
+    def _numbers(self) -> dict[str, int]:
+        return {name: number for number, (name, _) in enumerate(self._named)}
 
     def _find(self, parameters: Sequence[Parameter], device: torch.device) -> DdpBucket:
         """Return the ``DdpBucket`` of these gradients; the ranks agree on it on first use."""
@@ -484,7 +533,13 @@ class DdpReduction:
 
     def state(self) -> Saved:
         """Return this rank's compression state, by parameter."""
-        return self._compression.state_dict()
+        saved, numbers = self._compression.state_dict(), self._numbers()
+        for bucket in self._different():
+            name = next(iter(compressed_names(bucket.reducer)), None)
+            if name in saved:
+                members = np.array([numbers[p.name] for p in bucket.parameters], np.int64)
+                saved[name] = saved[name] | {_BUCKET_KEY: members}
+        return saved
 
     def load(self, saved: Saved) -> None:
         """Load the compression state; a state of another model makes the next step fail."""
@@ -497,8 +552,12 @@ class DdpReduction:
                 f"model's {len(self._named)} parameters (first: {self._named[0][0]!r}); load the "
                 "state of the same model"
             )
-        else:
-            self._compression.load_state_dict(saved)
+            return
+        saved = {name: dict(state) for name, state in saved.items()}
+        buckets = [state.pop(_BUCKET_KEY) for state in saved.values() if _BUCKET_KEY in state]
+        if not self._steps:
+            self._saved_buckets = sorted(tuple(members.tolist()) for members in buckets)
+        self._compression.load_state_dict(saved)
 
     def report_loss(self, loss: float) -> None:
         """Pass this rank's loss to the compression guard."""

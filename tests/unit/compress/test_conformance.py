@@ -85,6 +85,9 @@ def claims_of(scheme: Scheme) -> Claims:
     claims = CLAIMS.get(scheme.name, Claims())
     claims = claims._replace(keeps_zero_rows=scheme.name not in FILL_ZERO_ROWS)
     compressor: Any = scheme.compressor
+    clips_norm = scheme.name == "dgc" and compressor.clip
+    has_absolute_option = scheme.name in ("signsgd", "threshold") or clips_norm
+    claims = claims._replace(follows_loss_scale=not has_absolute_option)
     if scheme.name == "terngrad" and compressor.clip == 0:
         return claims._replace(unbiased=True)
     if scheme.name in ("int8", "int4") and compressor.stochastic:

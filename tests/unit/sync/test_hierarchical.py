@@ -315,3 +315,20 @@ def test_reshard_keeps_the_residuals_of_every_pipeline_stage():
         "a": [2, 2],
         "b": [2, 2],
     }
+
+
+@pytest.mark.parametrize("residual", ["fp32", "bf16", "int8"])
+def test_rescaling_reaches_the_residuals_of_slices_and_loaded_ones(residual, device):
+    scheme = make(f"int4:error_feedback={residual}")
+    _, states, _ = train(scheme, 4, 1, range(2), device)
+
+    def main(comm):
+        compression = BucketCompression(on_nodes(comm, 2), LAYOUT, [scheme], device=device)
+        compression.load_state_dict(states[comm.rank])
+        before = compression.state_dict()
+        compression.rescale(torch.tensor(0.25))
+        for name, state in compression.state_dict().items():
+            for key in ("residual", "server"):
+                np.testing.assert_array_equal(state[key], before[name][key] / 4)
+
+    run_threads(4, main)
