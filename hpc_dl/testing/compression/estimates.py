@@ -9,11 +9,10 @@ import numpy as np
 import pytest
 
 from hpc_dl.comm import Communicator
-from hpc_dl.compress import AllReduced, Codec, Scheme, Sparsifier, TensorCodec, Unit, error_feedback
+from hpc_dl.compress import Scheme, Unit, error_feedback
 from hpc_dl.core.arrays import host_view
 from hpc_dl.sync.exchange import make_exchange
-from hpc_dl.sync.exchange.gather import DENSE_ABOVE
-from hpc_dl.sync.traffic import allreduce_bytes
+from hpc_dl.sync.exchange.volume import bytes_per_rank
 from hpc_dl.testing import run_threads
 from hpc_dl.testing.compression.suite import (
     UNIT,
@@ -98,15 +97,7 @@ class EstimatesConformance(Suite):
     @staticmethod
     def bytes_in_theory(scheme: Scheme, unit: Unit, size: int) -> float:
         """Return the bytes that each of ``size`` ranks sends for a unit."""
-        payload = scheme.compressor.payload_bytes(unit, size)
-        if isinstance(scheme.compressor, TensorCodec):
-            return (size - 1) * payload
-        if isinstance(scheme.compressor, Sparsifier) and size * payload <= (
-            DENSE_ABOVE * 8 * unit.size
-        ):
-            return (size - 1) * payload
-        assert isinstance(scheme.compressor, AllReduced | Codec | Sparsifier)
-        return allreduce_bytes(round(size * payload), size) / size
+        return bytes_per_rank(scheme.compressor, unit, size)
 
 
 class SamenessConformance(Suite):
