@@ -13,6 +13,7 @@ import numpy as np
 import xxhash
 
 from hpc_dl.comm import Communicator
+from hpc_dl.comm.base import warn_once
 from hpc_dl.comm.protocol import Array, stays_alone
 from hpc_dl.comm.small_collectives import differs_across_ranks
 from hpc_dl.core.text import list_ranks
@@ -38,6 +39,7 @@ class ReplicaGuard:
         enabled: bool = True,
         none_joined: Callable[[], bool] = lambda: True,
         count: Callable[[], int] | None = None,
+        unwrapped: Callable[[], NamedArrays] = lambda: (),
     ):
         """Start counting steps.
 
@@ -46,7 +48,9 @@ class ReplicaGuard:
             none_joined: Returns, equally on all ranks, whether no rank has joined. The parameters
                 of joined ranks may differ.
             count: Counts steps from 1, equally on all ranks. The default counts calls.
+            unwrapped: Yields the model's other parameters; see ``check_replicas``.
         """
+        self._unwrapped = unwrapped
         self._count = count or functools.partial(next, itertools.count(1))
         self._comm, self._named, self._none_joined = comm, named, none_joined
         self._enabled = enabled and not stays_alone(comm)
@@ -55,7 +59,7 @@ class ReplicaGuard:
         """Count a step, and compare the replicas if a check is due. Collective."""
         step = self._count()
         if self._enabled and is_due(step) and self._none_joined():
-            check_replicas(self._comm, self._named(), step)
+            check_replicas(self._comm, self._named(), step, self._unwrapped())
 
 
 def is_due(step: int) -> bool:
@@ -63,18 +67,32 @@ def is_due(step: int) -> bool:
     return step in FIRST_CHECKS or (step > 0 and step % FIRST_CHECKS[-1] == 0)
 
 
-def check_replicas(comm: Communicator, named: NamedArrays, when: int | str) -> None:
+def check_replicas(
+    comm: Communicator, named: NamedArrays, when: int | str, unwrapped: NamedArrays = ()
+) -> None:
     """Compare parameters across ranks. Collective: every rank must call it.
 
     Args:
         when: The last step, or a description of the moment, for the error message.
+        unwrapped: Parameters that no wrapped optimizer trains. A difference in these is only a
+            warning, because they may be local on purpose.
 
     Raises:
         ReplicaDivergenceError: On all ranks; names the first parameter that differs.
     """
     names, hashes = hash_parameters(named)
-    whole = np.array([xxhash.xxh3_64_intdigest(hashes.tobytes())], np.uint64).view(np.int64)
-    if not differs_across_ranks(comm, whole).any():
+    other_names, other_hashes = hash_parameters(unwrapped)
+    digests = [xxhash.xxh3_64_intdigest(x.tobytes()) for x in (hashes, other_hashes)]
+    differ, others_differ = differs_across_ranks(comm, np.array(digests, np.uint64).view(np.int64))
+    if not differ:
+        if others_differ and other_names:
+            warn_once(
+                comm.rank,
+                "the ranks differ in parameters that no DistributedOptimizer trains (the first of "
+                f"{len(other_names)} is {other_names[0]!r}). Wrap every optimizer, and broadcast "
+                "the initial parameters. If they are meant to differ, leave them out of "
+                "named_parameters",
+            )
         return
     differing = differs_across_ranks(comm, hashes)
     first = int(differing.argmax())
@@ -85,8 +103,9 @@ def check_replicas(comm: Communicator, named: NamedArrays, when: int | str) -> N
     raise ReplicaDivergenceError(
         f"after {time} the replicas differ: {int(differing.sum())} of {len(names)} parameters, "
         f"first {names[first]!r}, on {listed} against rank 0. Usual causes: no broadcast "
-        "of the initial parameters, an optimizer that is not wrapped, a random layer that "
-        "changes weights, gradients that a rank modifies after the reduction, a rank-dependent "
+        "of the initial parameters, an optimizer that is not wrapped, a layer that changes its "
+        "weights in forward, as Embedding(max_norm=) does (renormalize the whole table after "
+        "step() instead), gradients that a rank modifies after the reduction, a rank-dependent "
         "step, or an update under torch.compile on GPUs, whose kernels each rank tunes for itself "
         "(set TORCHINDUCTOR_DETERMINISTIC=1). If the ranks are meant to differ, pass guard=False"
     )

@@ -57,6 +57,8 @@ if TYPE_CHECKING:
     from hpc_dl.torch.zero import ShardedOptimizer
 
 log = logging.getLogger("hpc_dl")
+#: The optimizers that have a strategy, under which the ranks' weights differ between rounds.
+_with_strategy = weakref.WeakSet[torch.optim.Optimizer]()
 
 
 def DistributedOptimizer(  # noqa: N802  (Horovod's name)
@@ -88,7 +90,7 @@ def DistributedOptimizer(  # noqa: N802  (Horovod's name)
             ``(pattern, compression)`` rules, or a class with Horovod's ``compress`` and
             ``decompress``.
         backward_passes_per_step: Gradient accumulation: the number of backward passes whose
-            gradients are summed locally before one reduction.
+            gradients are summed locally before one reduction. Each further pass is reduced too.
         op: ``Average``, ``Sum``, ``Min``, ``Max`` or ``Product`` of the gradients, or ``Adasum`` of
             the updates.
         gradient_predivide_factor: With ``Average``, divide by this factor before the sum, and by
@@ -125,7 +127,8 @@ def DistributedOptimizer(  # noqa: N802  (Horovod's name)
     if num_groups:
         warnings.warn("num_groups is now called groups", DeprecationWarning, stacklevel=2)
         groups = num_groups if groups is None else groups
-    named = name_parameters(optimizer, named_parameters)
+    of_model = None if named_parameters is None else list(named_parameters)
+    named = name_parameters(optimizer, of_model)
     if any(hasattr(p, "device_mesh") for _, p in named):
         from hpc_dl.torch.parallel.workers import find_workers
 
@@ -155,6 +158,7 @@ def DistributedOptimizer(  # noqa: N802  (Horovod's name)
     if strategy is not None:
         with_strategy = _apply_strategy(optimizer, named, options, strategy, shard)
         if with_strategy is not None:
+            _with_strategy.add(with_strategy)
             return with_strategy
     if (one_bit := as_one_bit(optimizer)) is not None:
         check_shared_momentum(
@@ -181,11 +185,25 @@ def DistributedOptimizer(  # noqa: N802  (Horovod's name)
     passes = backward_passes_per_step * count_microbatches(named)
     wrapped._synchronizer = GradientSynchronizer(wrapped, named, options, passes, sharded)
     wrapped._synchronizer.start()
+    if of_model is not None and len(of_model) > len(named):
+        wrapped._synchronizer.unwrapped = partial(_unwrapped, _unwrapped(of_model))
     if sharded is not None:
         wrapped.serve_joined(wrapped._synchronizer)
     wrapped._share_momentum()
     before_inner_steps(wrapped, partial(_before_inner_step, weakref.ref(wrapped)))
     return wrapped
+
+
+def _unwrapped(named: Iterable[tuple[str, torch.Tensor]]) -> NamedParameters:
+    """Return the trainable parameters that belong to no wrapped optimizer."""
+    # Subclasses such as DTensors and lazy parameters have no values that ranks could compare.
+    plain = [(name, p) for name, p in named if type(p) is torch.nn.Parameter and not p.is_meta]
+    trained: NamedParameters = [
+        (n, p) for n, p in plain if p.requires_grad and p.layout is torch.strided
+    ]
+    owned = {id(p) for x in synchronizers_of(trained) for _, p in x.named}
+    owned.update(id(p) for x in _with_strategy for group in x.param_groups for p in group["params"])
+    return [(name, p) for name, p in trained if id(p) not in owned]
 
 
 def _before_inner_step(reference: "weakref.ref[_Distributed]", *_: Any) -> None:

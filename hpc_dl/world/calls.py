@@ -48,6 +48,8 @@ class CallSignature(NamedTuple):
     """The learning rates of the step that follows."""
     unagreed: int = 0
     """Number of device collectives since the first agreement of the step."""
+    repeated: bool = False
+    """Whether the gradients of this step have been reduced before."""
 
     def describe(self) -> str:
         """Describe the call in an error message."""

@@ -425,6 +425,13 @@ class Group:
         other = next(rank for rank in calls if calls[rank] != calls[first])
         one, two = calls[first], calls[other]
         both = f"rank {first}: {one.describe()}; rank {other}: {two.describe()}"
+        if one.repeated != two.repeated:
+            again, not_again = (first, other) if one.repeated else (other, first)
+            raise MismatchError(
+                f"rank {again} has called backward() again before step(), and rank {not_again} has "
+                f"not: {both}. Call it equally often on all ranks, or set backward_passes_per_step "
+                "to the largest number of passes"
+            )
         if one._replace(state="") == two._replace(state=""):
             raise MismatchError(
                 f"ranks have different states of compression: {both}. Load those of the same "
@@ -433,9 +440,10 @@ class Group:
         if one._replace(rates="") == two._replace(rates=""):
             raise MismatchError(
                 f"ranks have different learning rates: {one.rates} on rank {first}, {two.rates} "
-                f"on rank {other}. Feed schedules the same values on all ranks, such as the "
-                "average loss, allreduce(loss); if the rates are meant to differ, pass "
-                "guard=False"
+                f"on rank {other}. Either they are in different iterations, because one has left "
+                "a loop early (as at PPO's KL limit), or their schedules have seen different "
+                "metrics. Base such decisions on the average, allreduce(value). If the rates are "
+                "meant to differ, pass guard=False"
             )
         if one.dtype == f"torch.{two.dtype}" or two.dtype == f"torch.{one.dtype}":
             on_gpu, on_cpu = (first, other) if one.dtype.startswith("torch.") else (other, first)
@@ -457,11 +465,17 @@ class Group:
         where = f"Rank {odd} is the odd one, at {lines[odd]}"
         if made.count(one) == made.count(two):
             where = f"Rank {first} is at {lines[first]}, and rank {other} at {lines[other]}"
-        ended = "fit" in (one.what, two.what)  # fit() has ended on only some ranks
+        remedy = ""
+        if "fit" in (one.what, two.what):  # fit() has ended on only some ranks
+            remedy = f". {REMEDY}"
+        elif one.what == two.what == "average":
+            remedy = (
+                ". If several optimizers have a strategy, all ranks must take the same number of "
+                "steps, because finish() of one optimizer cannot serve the rounds of another"
+            )
         raise MismatchError(
             f"ranks called different things: {both}. {where}. All ranks must make the same calls, "
-            "with the same names, shapes and types, in the same order"
-            + (f". {REMEDY}" if ended else "")
+            f"with the same names, shapes and types, in the same order{remedy}"
         )
 
     def _join(self) -> int:

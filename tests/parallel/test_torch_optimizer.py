@@ -19,7 +19,6 @@ from waiting import are_gone, buckets, is_freed
 import hpc_dl.torch as hvd
 from hpc_dl.compress import only, unchecked
 from hpc_dl.errors import (
-    HpcDlError,
     MismatchError,
     OptionError,
     ReplicaDivergenceError,
@@ -185,17 +184,6 @@ def test_accumulation_adds_up_passes_and_reduces_once(passes, rows, small_bucket
     assert furthest(net, reference) <= 1e-10
     if hvd.size() > 1:
         assert optimizer.traffic().steps == 3
-
-
-def test_more_passes_than_announced_is_an_error():
-    if hvd.size() == 1:
-        pytest.skip("one rank reduces nothing, so any number of passes is right")
-    net = model()
-    optimizer = sgd(net)
-    loss_of(net, *shard(0, 12 * hvd.size())).backward()
-    with pytest.raises(HpcDlError, match="backward_passes_per_step is 1"):
-        loss_of(net, *shard(0, 12 * hvd.size())).backward()
-    optimizer.step()
 
 
 def test_clipping_between_synchronize_and_step(rows):

@@ -700,10 +700,6 @@ def test_a_full_backward_pass_in_validation_names_the_remedy():
     run = Run()
     optimizer = run.optimizer(sgd)
     run.train(optimizer)
-    run.net(run.x).sum().backward()
-    with pytest.raises(HpcDlError, match=r"backward\(inputs="):
-        run.net(run.x).sum().backward()
-    run.train(optimizer)
     with pytest.raises(MismatchError) as raised:
         hvd.allreduce(torch.ones(1), name="metric") if hvd.rank() else run.backward()
     assert hvd.rank() or "backward(inputs=" in "".join(raised.value.__notes__)

@@ -16,6 +16,7 @@ import numpy as np
 import torch
 
 from hpc_dl.comm import Op
+from hpc_dl.comm.base import warn_once
 from hpc_dl.comm.small_collectives import max_over_ranks
 from hpc_dl.compress import Policy
 from hpc_dl.core.arrays import (
@@ -115,6 +116,7 @@ class GradientBuckets:
         compression: OptimizerCompression,
         call: CallSignature,
         capacity: int,
+        is_repeated: Callable[[], bool] = lambda: False,
     ):
         """Create a reducer for each device. Collective: every rank must call it.
 
@@ -122,9 +124,10 @@ class GradientBuckets:
             named: The parameters, in the order in which their gradients become complete.
             call: The signature that the ranks agree on before each bucket.
             capacity: The size in bytes at which a bucket is closed.
+            is_repeated: Returns whether the step has been reduced before.
         """
         self._group, self._options, self._compression = group, options, compression
-        self._call, self._capacity = call, capacity
+        self._call, self._capacity, self._is_repeated = call, capacity, is_repeated
         self.reducers: list[Reducer] = []
         self.slots: dict[torch.Tensor, GradientSlot] = {}
         self.flat: dict[BucketKey, tuple[torch.Tensor, int]] = {}
@@ -179,7 +182,8 @@ class GradientBuckets:
             groups = tuple((*g, PRESENCE) if last.name in g else g for g in groups)
         on_host = is_host_device(device)
         call = self._call._replace(name=f"{self._call.name}.{len(self.reducers)}")
-        compression = self._compression
+        compression, is_repeated = self._compression, self._is_repeated
+        again = call._replace(repeated=True)
         reducer = make_reducer(
             self._group.comm,
             parameters,
@@ -190,7 +194,7 @@ class GradientBuckets:
             plain=(PRESENCE,),
             scale=options.predivide,
             make_buffers=None if on_host else lambda layout: device_buffers(device, layout),
-            agree=lambda: compression.agree(call),
+            agree=lambda: compression.agree(again if is_repeated() else call),
             confirm=self._group.confirm,
             skip_agreement=partial(self._group.skip_agreement, call.name),
             clock=options.clock,
@@ -425,6 +429,7 @@ class BucketReduction(GradientReduction):
         self._layouts = 0
         """How often buckets were laid out in this generation; part of their names."""
         self._stepped, self._loaded = False, False
+        self._warned_of_discarded = False
         self._check_parameters()
 
     def combine(self, gradients: Gradients) -> dict[torch.Tensor, torch.Tensor]:
@@ -434,6 +439,42 @@ class BucketReduction(GradientReduction):
     def any_rank(self, flags: Iterable[bool]) -> list[bool]:
         """Return for each flag whether it is set on any rank. Collective."""
         return self._unfused.any_rank(flags)
+
+    @property
+    def is_repeated(self) -> bool:
+        """Whether this step has been reduced before."""
+        return self._unfused.is_repeated
+
+    @is_repeated.setter
+    def is_repeated(self, value: bool) -> None:
+        self._unfused.is_repeated = value
+
+    def unrepeatable_compression(self) -> str | None:
+        """Name the compression if its result is a momentum or a vote instead of a gradient."""
+        for scheme, *_ in self._compression.policy.rules:
+            if scheme.shared_momentum:
+                return "a 1-bit optimizer"
+            compressor = scheme.compressor
+            if scheme.momentum or compressor.owns_momentum or not compressor.keeps_scale:
+                return f"compression={scheme.name!r}"
+        return None
+
+    def warn_of_discarded(self) -> None:
+        """Warn once if error feedback remembers gradients that the script has discarded."""
+        if self._warned_of_discarded or self._group.comm.rank != 0:
+            return
+        compressions = [r.compression for r in self._reducers if r.compression is not None]
+        names = [s.name for c in compressions for s in c.schemes.values() if s.residual != "off"]
+        # A GradScaler discards gradients that are not finite, and does so rarely.
+        if names and all(slot.view.isfinite().all() for slot in self._slots.values()):
+            self._warned_of_discarded = True
+            warn_once(
+                0,
+                "reduced gradients were cleared without a step, but the error feedback of "
+                f"compression={names[0]!r} adds their unsent part to later steps. If another "
+                "model's loss passes through this one, as in a GAN, call "
+                "loss.backward(inputs=list(other.parameters())), or use compression='bf16'",
+            )
 
     # --- during backward ------------------------------------------------------------
 
@@ -453,8 +494,8 @@ class BucketReduction(GradientReduction):
         return self._batches[number] if number < len(self._batches) else 1
 
     @torch.no_grad()
-    def _move(self, parameters: list[torch.Tensor]) -> None:
-        """Move gradients into their buckets, and write zeros for missing ones.
+    def _move(self, parameters: list[torch.Tensor], absent: Collection[torch.Tensor] = ()) -> None:
+        """Move gradients into their buckets, and write zeros for missing and ``absent`` ones.
 
         Sparse gradients have no bucket. All others of one dtype are copied in a single call,
         because for a small gradient the call takes longer than the copy.
@@ -475,7 +516,7 @@ class BucketReduction(GradientReduction):
             shared = slot.share(p)
             if shared is None and slot.is_outdated(p):
                 self._outdated = True
-            if grad is None or not p.requires_grad:
+            if grad is None or p in absent:
                 slot.view.zero_()
             elif grad is not shared:
                 dtype, is_sparse = slot.bucket_type[0], grad.is_sparse
@@ -519,7 +560,7 @@ class BucketReduction(GradientReduction):
         absent = {p for p in rest if p.grad is None or not p.requires_grad}
         states = self._states_of(absent)
         if rest:
-            self._move(rest)
+            self._move(rest, absent)
         self._write_presence(absent, incomplete)
         for reducer in self._reducers:
             reducer.finish()
@@ -712,7 +753,7 @@ class BucketReduction(GradientReduction):
 
     def _lay_out(self, dense: list[str]) -> None:
         """Create the buckets for the dense gradients, in the given order."""
-        by_name = dict(self._named)
+        by_name, unfused = dict(self._named), self._unfused
         self._layouts += 1
         buckets = GradientBuckets(
             [(name, by_name[name]) for name in dense],
@@ -721,6 +762,7 @@ class BucketReduction(GradientReduction):
             self._compression,
             self._call._replace(name=f"{self._call.name}.{self._layouts}"),
             self.bucket_bytes,
+            lambda: unfused.is_repeated,  # The reducers must not keep `self` alive.
         )
         self._reducers, self._slots = buckets.reducers, buckets.slots
         self._batches, self._flat = buckets.batches, buckets.flat

@@ -34,6 +34,8 @@ class GradientReduction(Protocol):
 
     observers: list[GradientObserver]
     """Each is shown every local gradient once."""
+    is_repeated: bool = False
+    """Whether this step has been reduced before. The ranks compare this in their agreements."""
 
     def observe(self, gradients: list[torch.Tensor]) -> None:
         """Show dense local gradients to the observers."""
@@ -221,7 +223,8 @@ class UnfusedReduction(GradientReduction):
 
     def _allreduce(self, buffer: Any, shape: tuple[int, ...], op: Op, what: str) -> None:
         name = f"{self._label}.{what}"
-        call = CallSignature("allreduce", name, shape, str(buffer.dtype), op.value)
+        dtype = str(buffer.dtype)
+        call = CallSignature("allreduce", name, shape, dtype, op.value, repeated=self.is_repeated)
         self._group.run(call, lambda: self._group.comm.allreduce(buffer, op, name=name))
 
     def combine_rows(self, p: torch.Tensor, grad: torch.Tensor | None) -> torch.Tensor:

@@ -4,11 +4,14 @@ Hooks count the backward passes that have given each parameter a gradient. The g
 as soon as the last pass of a step ends, so scripts see final gradients after ``backward()``, as
 under DDP, and may clip them.
 
-Ranks may have gradients for different parameters, and one step may call ``backward()`` several
-times. Gradients that a further call adds after the reduction are reduced in ``step()``. From the
-next step on, ``step()`` reduces all gradients, and changing them earlier is an error. A step with
-fewer passes than ``backward_passes_per_step`` is also reduced in ``step()``; changing its local
-gradients first only warns, because scaling them is correct.
+A further pass through the same parameters repeats the reduction, as under DDP. The earlier result
+is equal on all ranks, so averaging leaves it unchanged, and it does not matter whether the script
+has cleared it. ``_obstacle`` names the options for which this does not hold.
+
+A further pass through only other parameters need not happen on all ranks, so its "late" gradients
+are reduced in ``step()``. From the next step on, ``step()`` reduces all gradients, and changing
+them earlier is an error. A step with fewer passes than ``backward_passes_per_step`` is also reduced
+in ``step()``; changing its local gradients first only warns, because scaling them is correct.
 
 With ``shard="gradients"`` and several passes per step, every call of ``backward()`` is reduced.
 
@@ -17,7 +20,8 @@ them, and suspends the others. Only optimizers that average in the same way, and
 parameters, stay active: they reduce one after the other, after backward.
 
 A ``GradientSynchronizer`` is in one of these states. ``_end_of_backward`` leads from "in backward"
-to one of the five below it, and ``begin_step`` returns to "idle".
+to one of the five below it, ``_repeat`` leads from "reduced" or "late" back to "in backward", and
+``begin_step`` returns to "idle".
 
 | State        | Marked by             | Meaning                                                  |
 |--------------|-----------------------|----------------------------------------------------------|
@@ -29,7 +33,7 @@ to one of the five below it, and ``begin_step`` returns to "idle".
 |              |                       | nested backward pass, and some gradients are missing.    |
 | reduced      | ``_reduced``          | The gradients are final, and the script may clip them.   |
 | late         | ``_late``, as well as | A further ``backward()`` has added gradients, which are  |
-|              | the two marks above   | set aside. If the script has replaced the reduced        |
+|              | the two marks above   | still local. If the script has replaced the reduced      |
 |              |                       | gradients, that call begins a new step instead.          |
 | pass reduced | ``_pass_reduced``     | ZeRO-2 has reduced one of several passes. Between the    |
 |              |                       | micro-batches of a pipeline's step, the mark stays off.  |
@@ -38,10 +42,12 @@ to one of the five below it, and ``begin_step`` returns to "idle".
 ``_pass_reduced`` is set. Then, if ``_incomplete`` or ``_late`` is set and ``_reduces_late`` is not,
 ``_reduce_late`` asks all ranks for late gradients and reduces them.
 
-``begin_step`` resets neither of these two flags:
+``begin_step`` resets none of these flags:
 
 * ``_incomplete`` is the result of the last ``_reduce``: some rank may still add gradients.
 * ``_reduces_late`` is set for good, on all ranks, once any rank has had late gradients.
+* ``_has_repeated`` is set for good by ``_repeat``. The ranks must then call ``backward()`` equally
+  often, so every further pass repeats the reduction, and none is late.
 """
 
 import copy
@@ -49,7 +55,7 @@ import threading
 import time
 import warnings
 import weakref
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
 import torch
@@ -62,7 +68,7 @@ from hpc_dl.core.arrays.gpus import compiler_uses_graphs, gpu_module, has_stream
 from hpc_dl.core.lazy import is_instance
 from hpc_dl.core.patches import at_end_of_backward
 from hpc_dl.core.step_clock import clock
-from hpc_dl.errors import HpcDlError, MismatchError, OptionError
+from hpc_dl.errors import HpcDlError, MismatchError, OptionError, UnsupportedError
 from hpc_dl.sync import ReplicaGuard, Saved, Traffic
 from hpc_dl.sync.optimizer_compression import warn_of_unused_state
 from hpc_dl.sync.options import GradientOptions
@@ -211,6 +217,8 @@ class GradientSynchronizer:
         self._device = None if device.type == "cpu" else device
         self._device_clock = DeviceClock(device)
         self._guard: ReplicaGuard | None = None
+        self.unwrapped: Callable[[], NamedParameters] = list
+        """Returns the model's parameters that no wrapped optimizer trains, for the guard."""
         self._saved: Saved = {}
         """The compression state that ``start`` loads."""
         self._hooks = list[Any]()
@@ -245,8 +253,14 @@ class GradientSynchronizer:
         self._microbatches = count_microbatches(named)
         self._from_others: dict[torch.Tensor, torch.Tensor] = {}
         """Reduced gradients of parameters for which this rank may compute more."""
-        self._late: dict[torch.Tensor, torch.Tensor] = {}
-        """The gradients that backward has added after the reduction."""
+        self._late = set[torch.Tensor]()
+        """The parameters that have received their gradients after the reduction."""
+        self._set_aside: dict[torch.Tensor, torch.Tensor] = {}
+        """The local parts of those gradients, once they have been taken out of ``p.grad``."""
+        self._held: list[torch.Tensor] = []
+        """Parameters whose gradients ``_reduce`` hands over, even if they are frozen by then."""
+        self._has_repeated = False
+        """Whether any step has reduced its gradients more than once."""
         self._reduces_late = False
         """Whether a step takes several calls of ``backward()``, so that ``step`` reduces."""
         self._samples = SampleWeights(options.process_set)
@@ -285,6 +299,7 @@ class GradientSynchronizer:
             enabled=self.options.guard and included,
             none_joined=group.none_joined,
             count=group.counter("steps"),
+            unwrapped=lambda: _on_host(self.unwrapped()),
         )
         if self._saved:
             self.load_compression_state(self._saved)
@@ -296,7 +311,7 @@ class GradientSynchronizer:
 
     def _weights(self) -> Iterator[tuple[str, Array]]:
         self.wait_for_weights()
-        return ((name, host_view(p.detach().cpu())) for name, p in self.named)
+        return _on_host(self.named)
 
     def wait_for_weights(self) -> None:
         """Wait for the all-gather of the last step, with ZeRO."""
@@ -480,7 +495,7 @@ class GradientSynchronizer:
             )
         is_same = self.combines and self._averages_like(claimant)
         if is_same and isinstance(claimant, GradientSynchronizer) and claimant._claimant() is None:
-            claimant.synchronize()  # It may have taken late gradients out of `p.grad`.
+            claimant.synchronize()  # It may have late gradients.
         self._claim()
 
     # --- during backward ----------------------------------------------------------------
@@ -538,7 +553,7 @@ class GradientSynchronizer:
                 call.
         """
         parameters, complete = self._ready.take(), []
-        late = self._reduced is not None and self._is_same_step(*self._reduced)
+        late = self._reduced is not None and self._follow_reduction(parameters)
         # The queue is empty if another device's thread has taken them.
         if in_hook and parameters and len(parameters[-1]._post_accumulate_grad_hooks) > 1:
             self._ready.append(parameters.pop())
@@ -546,40 +561,59 @@ class GradientSynchronizer:
         for p in parameters:
             count = counts[p] = counts[p] + 1
             if count > self.passes:
-                self._reduced = None  # If the script continues, step() makes replicas equal again.
-                raise HpcDlError(
-                    f"the gradient of {self._name(p)!r} was computed {count} times since the "
-                    f"last step(); backward_passes_per_step is {self.passes}. Call step(), or "
-                    "zero_grad() of this optimizer, after each backward(), or raise "
-                    f"backward_passes_per_step. {_SHARED if self._defers else _INPUT_GRADIENTS}"
-                )
-            if late:
-                self._collect_late(p)
+                if not self._holds_gradients:
+                    self._refuse_overlapping_pass(p)
+                counts[p] = self.passes
+            elif late:
+                self._late.add(p)
+                if self.sharded is not None:
+                    self._set_late_aside([p])
             elif count == self.passes or each_pass:
                 complete.append(p)
         if complete:
             self._completed += len(complete)
-        if complete and not self._defers:
+        if self._holds_gradients:
+            self._held += complete
+        elif complete and not self._defers:
             self._samples.scale(complete, wait=self.sharded is not None)
             self._reduction.complete(complete)  # type: ignore[union-attr]
         self._ready.batch = self._reduction.next_batch  # type: ignore[union-attr]
+
+    @property
+    def _holds_gradients(self) -> bool:
+        """Whether nothing is sent before ``step``, so that any pass may add to any gradient."""
+        return self._reduces_late and self.sharded is None
+
+    def _refuse_overlapping_pass(self, p: torch.Tensor) -> NoReturn:
+        if self.sharded is not None:
+            self._refuse_repeat("shard=")
+        raise HpcDlError(
+            f"the gradient of {self._name(p)!r} was computed {self._passes_done[p]} times, the "
+            "last time while it was being reduced. If activation checkpointing has done this, pass "
+            "use_reentrant=False to it. If an error has ended the previous backward(), call "
+            "optimizer.synchronize() on all ranks before the next one"
+        )
 
     def _name(self, p: torch.Tensor) -> str:
         return next(name for name, other in self.named if other is p)
 
     def _end_of_backward(self) -> None:
         """Reduce the gradients, unless ``step`` will do it."""
+        if not self._callback_queued:  # A pass in which a new step began has queued it twice.
+            return
         self._callback_queued = False
         if self._ready:
             self._count_passes()
         self._ready.batch = 1
         counts, each_pass = self._passes_done, self._reduces_each_pass
-        if not self._completed and not self._late:  # passes are missing
-            if self._device is not None and compiler_uses_graphs():
-                # Autograd has adopted outputs of a graph, which its next replay overwrites.
-                for p, count in counts.items():
-                    if count == 1 and p.grad is not None:
-                        p.grad = p.grad.clone()
+        lacks_passes = not self._completed and not self._late
+        stays_local = lacks_passes or self._holds_gradients
+        if (stays_local or self._late) and self._device is not None and compiler_uses_graphs():
+            # Autograd has adopted outputs of a graph, which its next replay overwrites.
+            for p in counts if stays_local else self._late:
+                if counts[p] == 1 and p.grad is not None:
+                    p.grad = p.grad.clone()
+        if lacks_passes:
             self._accumulated = _with_versions([p for p, count in counts.items() if count])
             return
         # Reentrant checkpoints call backward() within backward().
@@ -622,12 +656,18 @@ class GradientSynchronizer:
             incomplete = [p for p in self._passes_done if self._needs_passes(p)]
         assert self._reduction is not None
         self._samples.scale(self._passes_done, wait=self.sharded is not None)
+        if self._held:
+            held, self._held = self._held, []
+            self._reduction.complete([p for p in held if p.grad is not None])
         begin = time.perf_counter()
         self._device_clock.end_backward(clock.since_last_step())
         self._incomplete = self._reduction.reduce(self._passes_done.keys(), bool(incomplete))
         self._samples.correct(self._passes_done)
         self._device_clock.end_reduction()
         end_step(self._group, begin, self._device)
+        if self._reduction.is_repeated and self._group.first_present is not None:
+            # They have contributed zeros in place of the earlier result.
+            self._refuse_repeat("ranks that have called join()")
         for p in incomplete:
             if p.grad is not None and not _is_sharded(p.grad):
                 self._from_others[p], p.grad = p.grad, p.grad.clone()
@@ -650,8 +690,8 @@ class GradientSynchronizer:
     def _watch_final(self) -> None:
         """Note the versions of the reduced gradients, to see whether the script changes them."""
         watched = [p for p, count in self._passes_done.items() if count]
-        if self._has_reduced and not self._incomplete:  # In a usual step, one is enough.
-            del watched[1:]
+        if self._has_reduced and not self._incomplete and self._obstacle() in (None, "shard="):
+            del watched[1:]  # In a usual step, one is enough.
         # Another synchronizer would be taken for the script.
         self._final, self._has_reduced = [] if self._defers else _with_versions(watched), True
 
@@ -663,17 +703,69 @@ class GradientSynchronizer:
         """
         if p.grad is grad:
             return True
+        self._warn_of_discarded()
         self.begin_step()
         _watch_for_unwrapped_optimizers()
         return False
 
-    def _collect_late(self, p: torch.Tensor) -> None:
-        """Set aside a gradient that backward added after the reduction, to reduce it separately."""
-        assert p.grad is not None
-        reduced = self._from_others.get(p)
-        new = p.grad.detach() if reduced is None else p.grad.detach() - reduced
-        self._late[p] = self._late[p] + new if p in self._late else new
-        p.grad = None if reduced is None else reduced.clone()
+    def _warn_of_discarded(self) -> None:
+        if self._reduced is not None and self.buckets is not None:
+            self.buckets.warn_of_discarded()
+
+    def _follow_reduction(self, parameters: list[torch.Tensor]) -> bool:
+        """Prepare for gradients that arrive after the reduction; return whether they are late.
+
+        Otherwise they begin a new step, or a repetition of the reduction.
+        """
+        assert self._reduced is not None
+        keeps_some = any(p.grad is grad for p, grad, _ in self._final)
+        obstacle = self._obstacle()
+        if not self._is_same_step(*self._reduced):
+            if keeps_some and obstacle is not None and self.sharded is None:
+                self._refuse_repeat(obstacle)
+            return False
+        if not self._has_repeated and all(self._passes_done[p] < self.passes for p in parameters):
+            return True
+        if obstacle is not None:
+            self._refuse_repeat(obstacle)
+        self._repeat()
+        return False
+
+    def _obstacle(self) -> str | None:
+        """Return the option with which reduced gradients cannot be reduced again, if any."""
+        if self.sharded is not None:
+            return "shard="
+        if self.options.op is not Op.AVERAGE:
+            return f"op={self.options.op.name.title()}"
+        return None if self.buckets is None else self.buckets.unrepeatable_compression()
+
+    def _repeat(self) -> None:
+        """Make the pass that has begun the last one of the step, so that it is reduced too."""
+        assert self._reduction is not None
+        self._has_repeated = self._reduction.is_repeated = True
+        self._passes_done = dict.fromkeys(self._passes_done, self.passes - self._microbatches)
+        self._held = [p for p in self._passes_done if not p.requires_grad]
+        self._forget_reduction()
+        _watch_for_unwrapped_optimizers()
+
+    def _refuse_repeat(self, obstacle: str) -> NoReturn:
+        self._reduced = None  # If the script continues, step() makes the replicas equal again.
+        raise UnsupportedError(
+            f"backward() has added to gradients that were already reduced, which is not supported "
+            f"with {obstacle}. To accumulate gradients, set backward_passes_per_step, which is "
+            f"{self.passes // self._microbatches}, to the number of passes. To discard them, call "
+            "zero_grad() of this optimizer before backward(). "
+            f"{_SHARED if self._defers else _INPUT_GRADIENTS}"
+        )
+
+    def _set_late_aside(self, parameters: Iterable[torch.Tensor]) -> None:
+        """Take what backward added after the reduction out of ``p.grad``, to reduce only that."""
+        for p in parameters:
+            if p.grad is not None:
+                reduced = self._from_others.get(p)
+                new = p.grad.detach() if reduced is None else p.grad.detach() - reduced
+                self._set_aside[p] = self._set_aside[p] + new if p in self._set_aside else new
+                p.grad = None if reduced is None else reduced.clone()
 
     def _reduce_late(self, reduction: GradientReduction, changed: bool, missed: bool) -> None:
         """Reduce the late gradients of all ranks. Collective: every rank must call it.
@@ -698,7 +790,9 @@ class GradientSynchronizer:
         if not self._reduces_late:  # The usual case: a parameter is unused.
             return
         reduction.stop_tracking_passes()
-        late = {p: self._samples.scaled(gradient) for p, gradient in self._late.items()}
+        if self.sharded is None:
+            self._set_late_aside(self._late)
+        late = {p: self._samples.scaled(gradient) for p, gradient in self._set_aside.items()}
         reduction.add(reduction.combine({p: late.get(p) for _, p in self.named}))
 
     def _refuse_uneven_changes(self) -> NoReturn:
@@ -848,6 +942,7 @@ class GradientSynchronizer:
         if reduction is not None:
             self._hook_parameters()
             self._check_not_reducing(reduction)
+            self._warn_of_discarded()
             self.begin_step()
         self._claim()
         self.synchronized = False
@@ -857,6 +952,7 @@ class GradientSynchronizer:
             raise HpcDlError(
                 "zero_grad() was called between backward() and step(), while gradients are "
                 "being reduced; call step() or synchronize() first"
+                + ("" if self.sharded is None else ", or remove shard=")
             )
 
     def abandon(self) -> None:
@@ -886,17 +982,22 @@ class GradientSynchronizer:
         """Reset the per-step bookkeeping."""
         self._ready.reset()
         self._passes_done = dict.fromkeys(self._passes_done, 0)
-        self._completed = 0
         if self._reduction is not None:
+            self._reduction.is_repeated = False
             self._reduction.begin_step()
-        self._callback_queued, self._reduced, self._final = False, None, []
-        self._unreduced.clear()
+        self._callback_queued, self._held = False, []
         self._pass_reduced, self._accumulated = False, []
         if self._open is not None:
             self._open.close()
         self._samples.forget()
+        self._forget_reduction()
+
+    def _forget_reduction(self) -> None:
+        self._completed, self._reduced, self._final = 0, None, []
+        self._unreduced.clear()
         self._from_others.clear()
         self._late.clear()
+        self._set_aside.clear()
 
     # --- state and traffic --------------------------------------------------------------
 
@@ -944,6 +1045,10 @@ def _find_steps(parameters: list[torch.Tensor]) -> list[bool] | None:
     if not any(isinstance(getattr(hook, "__self__", None), ReadyGradients) for hook in hooks):
         return None
     return [x.is_stepping for x in synchronizers_of([("", p) for p in parameters])]
+
+
+def _on_host(named: NamedParameters) -> Iterator[tuple[str, Array]]:
+    return ((name, host_view(p.detach().cpu())) for name, p in named)
 
 
 def _is_sharded(grad: torch.Tensor) -> bool:

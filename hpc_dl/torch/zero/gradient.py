@@ -119,7 +119,7 @@ class ShardedGradient(torch.Tensor):
             raise HpcDlError(
                 "the gradients are not reduced yet, because this step has several calls of "
                 "backward(). Call optimizer.synchronize() after the last of them, before gradients "
-                "are clipped, unscaled or read"
+                "that are sharded (shard=...) are clipped, unscaled, read or added to"
             )
         if func in _FOR_EACH:
             return _for_each(func, args[0], rest, options)

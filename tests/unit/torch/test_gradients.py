@@ -679,6 +679,28 @@ def test_learning_rates_that_ranks_choose_by_themselves(guard) -> None:
         on_ranks(main)
 
 
+def test_an_embedding_that_renormalizes_its_rows_is_named():
+    def main(rank):
+        table = torch.nn.Embedding.from_pretrained(torch.ones(2, 4), freeze=False, max_norm=1.0)
+        optimizer = sgd(table.parameters())
+        table(torch.tensor([rank])).sum().backward()
+        optimizer.step()
+
+    with pytest.raises(HpcDlError, match="max_norm"):
+        on_ranks(main)
+
+
+def test_a_one_bit_optimizer_refuses_a_pass_that_was_not_announced():
+    def main(rank):
+        w = ones()
+        _optimizer = hvd.DistributedOptimizer(hvd.OneBitAdam([w], freeze_step=2))
+        for _ in range(2):
+            w.sum().backward()
+
+    with pytest.raises(UnsupportedError, match="1-bit optimizer"):
+        on_ranks(main)
+
+
 def test_a_pipeline_stage_resumes_with_only_its_own_residuals():
     states = [{name: {"residual": np.full(4, x, np.float32)}} for name in "ab" for x in (1, 3)]
 

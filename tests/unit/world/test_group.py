@@ -92,6 +92,21 @@ def test_learning_rates_that_differ_are_named() -> None:
     _run(2, main)
 
 
+@pytest.mark.parametrize(
+    ("calls", "cause"),
+    [
+        ([CallSignature("reduce", "w", rates=x) for x in ("[1]", "[2]")], "left a loop early"),
+        ([CallSignature("average", x) for x in ("first", "second")], "several optimizers"),
+    ],
+)
+def test_uneven_loops_are_named_as_a_cause(calls: list[CallSignature], cause: str) -> None:
+    def main(group: Group, comm: Communicator) -> None:
+        with pytest.raises(MismatchError, match=cause):
+            _start_or_run(group, calls[comm.rank])
+
+    _run(2, main)
+
+
 def test_an_epoch_that_ends_sooner_on_one_rank_names_the_remedy() -> None:
     def main(group: Group, comm: Communicator) -> None:
         call = CallSignature("fit", "end of epoch 1") if comm.rank else CallSignature("reduce", "w")
