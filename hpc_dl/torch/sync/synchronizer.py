@@ -582,11 +582,11 @@ class GradientSynchronizer:
     @property
     def _holds_gradients(self) -> bool:
         """Whether nothing is sent before ``step``, so that any pass may add to any gradient."""
-        return self._reduces_late and self.sharded is None
+        return self._reduces_late and self.sharded is None and self._microbatches == 1
 
     def _refuse_overlapping_pass(self, p: torch.Tensor) -> NoReturn:
-        if self.sharded is not None:
-            self._refuse_repeat("shard=")
+        if (obstacle := self._obstacle()) is not None:
+            self._refuse_repeat(obstacle)
         raise HpcDlError(
             f"the gradient of {self._name(p)!r} was computed {self._passes_done[p]} times, the "
             "last time while it was being reduced. If activation checkpointing has done this, pass "
@@ -690,7 +690,8 @@ class GradientSynchronizer:
     def _watch_final(self) -> None:
         """Note the versions of the reduced gradients, to see whether the script changes them."""
         watched = [p for p, count in self._passes_done.items() if count]
-        if self._has_reduced and not self._incomplete and self._obstacle() in (None, "shard="):
+        needs_all = self._incomplete or (self.sharded is None and self._obstacle() is not None)
+        if self._has_reduced and not needs_all:
             del watched[1:]  # In a usual step, one is enough.
         # Another synchronizer would be taken for the script.
         self._final, self._has_reduced = [] if self._defers else _with_versions(watched), True
@@ -735,6 +736,8 @@ class GradientSynchronizer:
         """Return the option with which reduced gradients cannot be reduced again, if any."""
         if self.sharded is not None:
             return "shard="
+        if self._microbatches > 1:  # Some schedules add to `p.grad` without running any hook.
+            return "a pipeline"
         if self.options.op is not Op.AVERAGE:
             return f"op={self.options.op.name.title()}"
         return None if self.buckets is None else self.buckets.unrepeatable_compression()
@@ -743,7 +746,7 @@ class GradientSynchronizer:
         """Make the pass that has begun the last one of the step, so that it is reduced too."""
         assert self._reduction is not None
         self._has_repeated = self._reduction.is_repeated = True
-        self._passes_done = dict.fromkeys(self._passes_done, self.passes - self._microbatches)
+        self._passes_done = dict.fromkeys(self._passes_done, self.passes - 1)
         self._held = [p for p in self._passes_done if not p.requires_grad]
         self._forget_reduction()
         _watch_for_unwrapped_optimizers()
@@ -751,7 +754,7 @@ class GradientSynchronizer:
     def _refuse_repeat(self, obstacle: str) -> NoReturn:
         self._reduced = None  # If the script continues, step() makes the replicas equal again.
         raise UnsupportedError(
-            f"backward() has added to gradients that were already reduced, which is not supported "
+            "backward() has added to gradients that were already reduced, which is not supported "
             f"with {obstacle}. To accumulate gradients, set backward_passes_per_step, which is "
             f"{self.passes // self._microbatches}, to the number of passes. To discard them, call "
             "zero_grad() of this optimizer before backward(). "

@@ -701,6 +701,18 @@ def test_a_one_bit_optimizer_refuses_a_pass_that_was_not_announced():
         on_ranks(main)
 
 
+def test_a_pipeline_refuses_a_pass_that_was_not_announced():
+    def main(rank):
+        w = ones()
+        setattr(w, MICROBATCHES, 2)
+        _optimizer = sgd([w])
+        for _ in range(3):
+            w.sum().backward()
+
+    with pytest.raises(UnsupportedError, match=r"a pipeline.*which is 1"):
+        on_ranks(main)
+
+
 def test_a_pipeline_stage_resumes_with_only_its_own_residuals():
     states = [{name: {"residual": np.full(4, x, np.float32)}} for name in "ab" for x in (1, 3)]
 
