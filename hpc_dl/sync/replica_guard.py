@@ -55,11 +55,12 @@ class ReplicaGuard:
         self._comm, self._named, self._none_joined = comm, named, none_joined
         self._enabled = enabled and not stays_alone(comm)
 
-    def after_step(self) -> None:
-        """Count a step, and compare the replicas if a check is due. Collective."""
+    def after_step(self) -> int:
+        """Count a step, compare the replicas if that is due, and return the count. Collective."""
         step = self._count()
         if self._enabled and is_due(step) and self._none_joined():
             check_replicas(self._comm, self._named(), step, self._unwrapped())
+        return step
 
 
 def is_due(step: int) -> bool:

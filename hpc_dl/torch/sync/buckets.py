@@ -38,6 +38,7 @@ from hpc_dl.sync.step_end import StepEnd
 from hpc_dl.sync.traffic import sum_traffic
 from hpc_dl.torch.memory import to_dense
 from hpc_dl.torch.parameters import NamedParameters, as_one_bit, check_devices, from_rank_0
+from hpc_dl.torch.patches import follow_loss_scale
 from hpc_dl.torch.sync.reduction import GradientReduction, Gradients, UnfusedReduction
 from hpc_dl.world import CallSignature, Group
 from hpc_dl.world.calls import CALLS, row_of
@@ -392,6 +393,7 @@ class BucketReduction(GradientReduction):
         self._named, self._group, self._options = list(named), group, options
         self._names = {p: name for name, p in named}
         compression = self._compression = OptimizerCompression(group, options.policy)
+        follow_loss_scale(compression, self._names)
         self._end = StepEnd(group, compression)
         self._timed_device = named[0][1].device if named else None
         self._unfused = UnfusedReduction(

@@ -74,7 +74,7 @@ from hpc_dl.sync.optimizer_compression import warn_of_unused_state
 from hpc_dl.sync.options import GradientOptions
 from hpc_dl.sync.step_monitor import end_step, monitor_of
 from hpc_dl.torch.memory import to_dense
-from hpc_dl.torch.parameters import NamedParameters, count_microbatches
+from hpc_dl.torch.parameters import DuplicateWorkCheck, NamedParameters, count_microbatches
 from hpc_dl.torch.patches import stream_probe
 from hpc_dl.torch.sync.buckets import BucketOptions, BucketReduction
 from hpc_dl.torch.sync.device_clock import DeviceClock
@@ -217,6 +217,7 @@ class GradientSynchronizer:
         self._device = None if device.type == "cpu" else device
         self._device_clock = DeviceClock(device)
         self._guard: ReplicaGuard | None = None
+        self._duplicate_work = DuplicateWorkCheck()
         self.unwrapped: Callable[[], NamedParameters] = list
         """Returns the model's parameters that no wrapped optimizer trains, for the guard."""
         self._saved: Saved = {}
@@ -933,7 +934,11 @@ class GradientSynchronizer:
         """Run the replica guard after an optimizer step, if a check is due."""
         self.synchronized = self.synchronized_for_clipping = False
         if self._guard is not None:
-            self._guard.after_step()
+            step, check = self._guard.after_step(), self._duplicate_work
+            is_due = step in check.STEPS or check.is_observing
+            if is_due and self.options.guard and self._reduction is not None:
+                # Another optimizer of these parameters may have averaged the gradients already.
+                check.after_step(step, self._group, self._reduction, are_local=not self._others)
 
     def clear(self) -> None:
         """Discard the gradients of this step, and claim the next ones.
