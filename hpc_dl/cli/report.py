@@ -246,6 +246,8 @@ def read_page(run: Path) -> Page:
     speed = [] if goodput is None else speed_rows(run, goodput)
     facts = dict(_facts(summary, records, beats, starts))
     facts |= {name: text for name, text in speed if name not in facts}
+    if "throughput" in facts:
+        facts.pop("latest throughput", None)
     job = summary.get("job")  # Earlier releases let a metric of this name overwrite it.
     return Page(
         title=job if job and isinstance(job, str) else run.absolute().name,
@@ -425,9 +427,9 @@ def _facts(
     rows = [(readable(name), text) for name, text in results.items() if _RESULT.fullmatch(name)]
     for name in ("images", "tokens", "steps"):
         if is_number(latest.get(f"{name}_per_second")):
-            rows.append(
-                ("throughput", f"{shorten(round(latest[f'{name}_per_second'], 1))} {name}/s")
-            )
+            # A record covers only the steps since the previous one.
+            label = "throughput" if f"{name}_per_second" in summary else "latest throughput"
+            rows.append((label, f"{shorten(round(latest[f'{name}_per_second'], 1))} {name}/s"))
             break
     ranks = latest.get("world_size") or len(beats) or (starts[-1].ranks if starts else None)
     rows += [("ranks", str(ranks))] if ranks else []

@@ -13,6 +13,7 @@ from click.testing import CliRunner
 
 from hpc_dl.cli import main
 from hpc_dl.cli.report import redact_command
+from hpc_dl.health.goodput import Goodput
 from hpc_dl.observe.reporter import Reporter
 from hpc_dl.observe.svg_charts import ChartSeries, draw_charts, line_chart
 
@@ -206,3 +207,15 @@ def test_tokens_of_a_language_model_are_not_secrets(shown: str) -> None:
 )
 def test_secrets_are_hidden(command: str) -> None:
     assert "1234" not in redact_command(command.split())
+
+
+def test_the_throughput_is_that_of_the_run_and_not_of_its_last_steps(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run = tmp_path / "run"
+    write(run, "metrics.jsonl", {"step": 2, "loss": 1, "steps_per_second": 62.4})
+    assert "latest throughput" in page_of(run)
+    monkeypatch.setattr("hpc_dl.cli.report.read_goodput", lambda _: Goodput(1.0, {}, 5.62))
+    text = page_of(run)
+    assert "5.62 steps/s" in text
+    assert "62.4 steps/s" not in text
