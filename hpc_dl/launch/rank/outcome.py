@@ -15,8 +15,10 @@ from typing import Literal
 
 from hpc_dl.core import run_files
 from hpc_dl.core.launcher_env import ROSTER, RankPlacement, find_place
+from hpc_dl.core.stopping import shutdown
 from hpc_dl.core.stopping.stop_requests import StopRequests, defer_signal
 from hpc_dl.core.text import abridged
+from hpc_dl.errors import OptionError
 from hpc_dl.health.threads import start_hidden
 from hpc_dl.launch.protocol import TRACEBACK_LIMIT, ExitReport
 
@@ -138,6 +140,8 @@ def _record_error(report: ExitReport, path: Path, was_stopped: bool) -> None:
     if report.code != os.EX_TEMPFAIL:
         place, text = find_place(), report.traceback[-TRACEBACK_LIMIT:]
         fields = {"rank": place.rank, "node": place.node, "error": text, "stopped": was_stopped}
+        with suppress(OptionError):  # This may be the error that is being reported.
+            fields["shutdown"] = int(shutdown.timeout(os.environ))
         with suppress(OSError):
             flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
             with open(os.open(path.with_name(run_files.ERROR), flags, 0o600), "w") as file:

@@ -292,7 +292,7 @@ class Supervisor:
         self.append(CANCEL_FILE)
         self.evidence, self.log_offset = Evidence(self.options.run), file_size(LOG)
         script = self.start_script({})
-        deadline = float("inf")
+        deadline = failed_at = float("inf")
         while True:
             waited = signal.sigtimedwait(SIGNALS, KILL_TIMEOUT / 8)
             # If this process was suspended past the timeout, CPython returns uninitialized memory.
@@ -305,6 +305,9 @@ class Supervisor:
                     deadline = min(deadline, time.monotonic() + KILL_TIMEOUT)
                 elif self.options.elastic and "SLURM_STEPMGR" in self.environ:
                     self.end_step_on_failed_nodes(script.pid)
+                elif os.path.lexists(self.path(run_files.FAILURE)):
+                    failed_at = min(failed_at, time.monotonic())
+                    self.end_stuck_mpirun(script.pid, time.monotonic() - failed_at)
                 continue
             received = waited.si_signo
             if received == signal.SIGCHLD:
@@ -323,6 +326,22 @@ class Supervisor:
                     # Without a grace time, Slurm may kill the ranks and the supervisor before the
                     # save completes.
                     self.requeued = call("scontrol", "requeue", self.job) is not None
+
+    def end_stuck_mpirun(self, script: int, waited: float) -> None:
+        """Kill the job script's mpirun if it is still running long after a rank has failed.
+
+        Open MPI 5 sometimes hangs when all ranks fail at once.
+
+        Args:
+            script: The PID of the job script.
+            waited: The seconds since the failure.
+        """
+        first = (read_lines(self.path(run_files.ERROR)) or [{}])[0]
+        is_overdue = waited > first.get("shutdown", 0) + KILL_TIMEOUT
+        kill = ("pkill", "-KILL", "-P", str(script), "-x", "mpirun|prterun")
+        if is_overdue and try_call(*kill) is not None:
+            write(f"killed mpirun, which was still running {waited:.0f} s after a rank had failed")
+            self.is_stuck = True  # Its daemons may still hold the nodes.
 
     def end_step_on_failed_nodes(self, script: int) -> None:
         """End the srun of the job script, whose PID is given, if one of its nodes has left the job.

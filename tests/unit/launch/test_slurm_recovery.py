@@ -288,3 +288,17 @@ def test_a_hung_job_whose_ranks_do_not_exit_is_requeued(job: Job) -> None:
     waits = 'exec >/dev/null 2>&1; until grep -q requeue "$BIN/calls"; do sleep 0.1; done'
     ended = job.start(starts(hangs("n2").replace("exit 137", waits)))
     assert ended.reason == "the job hung: rank 1 on n2 sleeps; requeued"
+
+
+def test_an_mpirun_that_outlives_its_failed_ranks_is_ended(job: Job) -> None:
+    start = job.bin / "start.py"
+    start.write_text(start.read_text().replace("del sys", 'names["KILL_TIMEOUT"] = 0.2\ndel sys'))
+    report = json.dumps({"rank": 1, "node": "n2", "summary": "ValueError: x", "shutdown": 0})
+    hangs_after_failure = f"""
+cd "$HPC_DL_RUN_DIR/slurm"; echo '{report}' >error; ln -s 3 failure
+for _ in $(seq 150); do sleep 0.1; done; touch "$BIN/outlived"; exit 3"""
+    job.add_program("mpirun", hangs_after_failure)
+    ended = job.start("", launcher="mpirun")
+    assert not (job.bin / "outlived").exists()
+    assert ended.code == 3
+    assert "ValueError: x" in ended.reason
