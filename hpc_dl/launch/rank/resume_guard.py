@@ -45,6 +45,10 @@ def install(environ: Mapping[str, str], is_submitted: bool) -> None:
     watch_steps()
     watch_keras()
     watch_files(ResumeGuard(run, is_submitted, environ.get(ALLOW_OVERWRITE) != "1"))
+    if "HPC_DL_STAGING" in environ:
+        from hpc_dl.launch.rank import staged_writes
+
+        staged_writes.install(environ)
 
 
 class ResumeGuard:
