@@ -67,6 +67,8 @@ def pytest_runtest_teardown() -> None:
     """Keep a test's unanswered signal, or its permission to continue a run, from the next test."""
     stop_requests.unanswered.clear()
     os.environ.pop(run_identity.CONTINUE_FROM, None)
+    if (edits := sys.modules.get("hpc_dl.observe.edits")) is not None:
+        edits.continuation = edits.Continuation()
 
 
 @pytest.fixture(scope="session")

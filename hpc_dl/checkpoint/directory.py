@@ -4,7 +4,7 @@ import os
 import socket
 import time
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from hpc_dl.checkpoint.coordination import ranks_of
 from hpc_dl.checkpoint.format.manifest import facts
@@ -14,10 +14,24 @@ from hpc_dl.checkpoint.node_local.nodes import open_level
 from hpc_dl.checkpoint.ownership import check_owner, owner_facts
 from hpc_dl.checkpoint.planner import Planner
 from hpc_dl.checkpoint.save import Destination
+from hpc_dl.checkpoint.save_scheduler import GAP_KEY, recorded_gap
 from hpc_dl.checkpoint.store import Store
 from hpc_dl.comm import Communicator
 from hpc_dl.core.launcher_env import find_deadline, scheduled_job
 from hpc_dl.errors import CheckpointError
+from hpc_dl.observe.edits import describe_foreign_result
+
+
+class Inherited(NamedTuple):
+    """The consequences of the newest checkpoint that a job has found in its directory."""
+
+    refusal: str = ""
+    """The error for any save, if the checkpoints are those of another run."""
+    step: int | None = None
+    foreign_result: str = ""
+    """The error for saving that step again, which would make another run's result this one's."""
+    longest_gap: float = 0.0
+    """The `SaveScheduler.longest_gap` of the earlier starts."""
 
 
 class CheckpointDirectory:
@@ -38,8 +52,8 @@ class CheckpointDirectory:
         self._node_local, self._owner = node_local, ""
         # This runs git, so do it once: all ranks would wait for it at every reopening.
         self._facts = facts()
-        self._refusal = ""
-        """The error for a save, if the checkpoints are those of another run."""
+        self._provenance: dict[str, Any] = {}
+        self.inherited = Inherited()
         self.models: dict[str, Any] = {}
         """The configurations of the tracked models, which `track` may add after the opening."""
         self._facts[MODELS_KEY] = self.models
@@ -71,18 +85,33 @@ class CheckpointDirectory:
 
         def merge(found: list[Any]) -> Any:
             # After a membership change, the job may have saved here, and need not look again.
-            refusal = self._refusal if self.hosts else check_owner(self.root)
-            return sorted({host for host, _, _ in found}), *found[0][1:], refusal, owner_facts()
+            inherited = Inherited(self.inherited.refusal) if self.hosts else self._inspect()
+            hosts = sorted({host for host, _, _ in found})
+            return hosts, *found[0][1:], list(inherited), owner_facts()
 
         opened = ranks.run_on_all_ranks(f"opening {self.root}", lock, merge)
-        self.hosts, self._owner, self.deadline, self._refusal, owner = opened
+        self.hosts, self._owner, self.deadline, inherited, owner = opened
+        self.inherited = Inherited(*inherited)
         store = Store(self.root, self.lock)
         redundancy = self._redundancy if redundant else None
         level = open_level(self._node_local, redundancy, store, ranks)
-        provenance = self._facts | owner | {"hosts": self.hosts}
-        return Destination(store, ranks, provenance, level, Planner())
+        self._provenance = self._facts | owner | {"hosts": self.hosts, GAP_KEY: 0}
+        return Destination(store, ranks, self._provenance, level, Planner())
+
+    def _inspect(self) -> Inherited:
+        entries = Store(self.root).entries()
+        if not entries:
+            return Inherited()
+        newest, saved = entries[0], entries[0].manifest.facts
+        refusal = check_owner(self.root, newest)
+        foreign_result = describe_foreign_result(self.root, saved)
+        return Inherited(refusal, newest.step, foreign_result, recorded_gap(saved))
+
+    def record_gap(self, seconds: float) -> None:
+        """Set the longest gap between steps that the next manifest records."""
+        self._provenance[GAP_KEY] = round(seconds)
 
     def check_writable(self) -> None:
         """Raise a `CheckpointError` if the checkpoints are another run's, and may only be read."""
-        if self._refusal:
-            raise CheckpointError(self._refusal)
+        if self.inherited.refusal:
+            raise CheckpointError(self.inherited.refusal)

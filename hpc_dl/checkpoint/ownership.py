@@ -21,35 +21,36 @@ from hpc_dl.core.run_identity import (
 )
 from hpc_dl.core.sweep_task import SHARED_PATHS, SweepTask, current_task
 from hpc_dl.errors import CheckpointError
+from hpc_dl.observe.edits import SOURCES_KEY, note_resume
+from hpc_dl.observe.sources import source_checksums
 
 log = logging.getLogger("hpc_dl.checkpoint")
 
 
-def owner_facts() -> dict[str, str]:
-    """Return the entries of a manifest that name this run and its task, if it has them."""
+def owner_facts() -> dict[str, object]:
+    """Return the entries of a manifest that identify this run, its task and its files."""
     task = current_task()
     facts = {**current_author()._asdict(), "task": task and task.name}
+    facts[SOURCES_KEY] = source_checksums()
     return {name: value for name, value in facts.items() if value}
 
 
 def log_other_owner(entry: Entry) -> None:
-    """Log whose checkpoint this run continues from, unless it is its own."""
+    """Log whose checkpoint this run continues from, unless it is its own, and any edits since."""
     author, this = Author.from_facts(entry.manifest.facts), current_author()
     is_same_run = (author.run, author.run_id) == (this.run, this.run_id)
     if not is_same_run or (not this.run and author.command and author.words != this.words):
         log.warning("continuing from %s, which was saved by %s", entry.folder, author)
+    note_resume(entry.folder, entry.manifest.facts)
 
 
-def check_owner(root: Path) -> str:
+def check_owner(root: Path, newest: Entry) -> str:
     """Return why this run may load the checkpoints in a directory but not add any, or "".
 
     Raises:
         CheckpointError: They belong to another run, and may not even be loaded.
     """
-    entries = Store(root).entries()
-    if not entries:
-        return ""
-    author, this = Author.from_facts(entries[0].manifest.facts), current_author()
+    author, this = Author.from_facts(newest.manifest.facts), current_author()
     if may_continue(root, author, this):
         return ""
     refusal = describe_refusal(root, author, this)

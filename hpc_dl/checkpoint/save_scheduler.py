@@ -12,7 +12,7 @@ that there is something to do, do they exchange again and wait.
 import math
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -24,6 +24,7 @@ from hpc_dl.comm.queue import QueuedWork
 from hpc_dl.core.averages import median
 from hpc_dl.core.launcher_env import find_current_deadline
 from hpc_dl.errors import MismatchError, OptionError
+from hpc_dl.observe.edits import note_training
 from hpc_dl.world import CallSignature, Group
 
 #: A node's mean time between failures. ML clusters saw 2.3 and 6.5 failures per 1000 node-days
@@ -46,6 +47,8 @@ BACKGROUND_SECONDS = 2.0
 _SHORTEST_EXTENSION = 30.0
 #: The window of the median step times.
 _LATEST_STEPS = 33
+#: The entry of a checkpoint's facts that holds `SaveScheduler.longest_gap`.
+GAP_KEY = "max_gap"
 
 
 @dataclass(frozen=True)
@@ -136,6 +139,12 @@ def optimal_interval(cost: float, between_failures: float) -> float:
     return young * (1 + ratio / 3 + ratio**2 / 9)
 
 
+def recorded_gap(facts: Mapping[str, Any]) -> float:
+    """Return the longest gap between steps that a checkpoint records, or 0 if it records none."""
+    seconds = facts.get(GAP_KEY)
+    return seconds if isinstance(seconds, int | float) else 0.0
+
+
 class SaveScheduler:
     """Measures the steps and saves of one rank, and schedules exchanges and saves.
 
@@ -164,6 +173,14 @@ class SaveScheduler:
         self._step = self._exchanged_step = self._next_exchange = step
         self._step_began = self._save_began = self._exchanged_at = self._now()
 
+    def inherit_gap(self, seconds: float, time_left: float) -> None:
+        """Allow for the longest gap of earlier starts, since this one has seen no validation yet.
+
+        At least half of ``time_left`` remains for training. Otherwise, one long stall would make
+        every later start stop after its first step.
+        """
+        self.longest_gap = max(self.longest_gap, min(seconds, time_left / 2))
+
     def follow_ranks(self, step: int) -> None:
         """Schedule an exchange after the next step, because new ranks were admitted."""
         self._step = self._exchanged_step = self._next_exchange = step
@@ -181,6 +198,8 @@ class SaveScheduler:
         """
         now = self._now()
         if self._step is None or step <= self._step:
+            if self._step is not None:  # A validation usually precedes the new count.
+                self.longest_gap = max(self.longest_gap, now - self._exchanged_at)
             self.start(step - 1)
         else:
             seconds = (now - self._step_began) / (step - self._step)
@@ -190,6 +209,7 @@ class SaveScheduler:
             return False
         self.longest_gap = max(self.longest_gap, now - self._exchanged_at)
         self._exchanged_at = now
+        note_training()
         return True
 
     def begin_step(self) -> None:

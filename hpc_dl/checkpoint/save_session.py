@@ -15,6 +15,7 @@ from hpc_dl.comm import Communicator
 from hpc_dl.comm.mailbox import PeerFailedError
 from hpc_dl.core.step_clock import clock
 from hpc_dl.errors import CheckpointError, HpcDlError, OptionError
+from hpc_dl.observe import edits
 from hpc_dl.world import Group
 
 log = logging.getLogger("hpc_dl.checkpoint")
@@ -79,6 +80,7 @@ class SaveSession:
             raise
         self.scheduler = SaveScheduler(self._interval, len(self.directory.hosts))
         self.watcher = StopWatcher(self.directory.deadline).__enter__()
+        self.scheduler.inherit_gap(self.directory.inherited.longest_gap, self.watcher.time_left())
 
     def _open(self, again: bool) -> Destination:
         """Open the directory with the current ranks; ``again`` if the job has opened it before."""
@@ -134,12 +136,26 @@ class SaveSession:
         return False, changed
 
     def begin_save(self, step: int) -> None:
-        """Save in the background if possible, once the previous save is complete."""
+        """Save in the background if possible, once the previous save is complete.
+
+        Raises:
+            CheckpointError: An edited run would save another run's last step as its own.
+        """
+        inherited = self.directory.inherited
+        if step != self.writer.last_complete:
+            edits.note_training()  # A script need not call `step`.
+        elif (
+            step == inherited.step
+            and inherited.foreign_result
+            and not edits.continuation.has_trained
+        ):
+            raise CheckpointError(inherited.foreign_result)
         self.membership.reshard(self._tracked)
         self.scheduler.save_begins()
         self.finish_save()
         if self.writer.background:
             clock.saved(step)
+            self.directory.record_gap(self.scheduler.longest_gap)
             self.writer.begin(step, self._tracked.state)
         else:
             self.save_now(step)
@@ -149,6 +165,7 @@ class SaveSession:
 
         def save() -> None:
             self.membership.reshard(self._tracked)
+            self.directory.record_gap(self.scheduler.longest_gap)
             self.writer.save_now(step, self._tracked.state, tidy)
 
         clock.saved(step)

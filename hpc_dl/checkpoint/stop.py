@@ -77,7 +77,7 @@ class StopWatcher:
 
     def __enter__(self) -> Self:
         self._process = os.getpid()
-        retries.time_left = self._time_left
+        retries.time_left = self.time_left
         stop_requests.forget_final_save()
         if threading.current_thread() is not threading.main_thread():
             log.warning(
@@ -126,7 +126,7 @@ class StopWatcher:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        if retries.time_left == self._time_left:
+        if retries.time_left == self.time_left:
             retries.time_left = None
         if isinstance(error, Interrupted):
             return  # A duplicate signal would otherwise kill the process while it exits.
@@ -181,8 +181,8 @@ class StopWatcher:
                 signal.signal(number, signal.SIG_IGN)
         self._previous_handlers.clear()
 
-    def _time_left(self) -> float:
-        """Return the seconds that a file operation may wait, so that the job exits cleanly."""
+    def time_left(self) -> float:
+        """Return the seconds until the job must begin to exit, which limit any file operation."""
         return math.inf if self.deadline is None else self.deadline - self._now() - SHUTDOWN_SECONDS
 
     def _handle(self, number: int, _frame: FrameType | None) -> None:

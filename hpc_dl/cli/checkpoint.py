@@ -39,6 +39,7 @@ from hpc_dl.cli.output import console
 from hpc_dl.core.hub import CONFIG, model_folder, tokenizer_files
 from hpc_dl.core.text import plural
 from hpc_dl.errors import CheckpointError, MissingComponentError, OptionError
+from hpc_dl.observe.edits import SOURCES_KEY
 
 #: DIR in all commands; it need not exist, so that the error is ours.
 folder_argument = click.argument("folder", metavar="DIR", type=click.Path(path_type=Path))
@@ -161,7 +162,7 @@ def show_command(folder: Path, step: int | None, as_json: bool) -> None:
         click.echo(json.dumps(facts, indent=2))
         return
     out = console(markup=False)
-    hidden = (LAYOUT_KEY, MODELS_KEY, PARAMETERS_KEY)
+    hidden = (LAYOUT_KEY, MODELS_KEY, PARAMETERS_KEY, SOURCES_KEY)
     facts = {key: value for key, value in entry.manifest.facts.items() if key not in hidden}
     for key, value in {**_summary(entry), **facts}.items():
         if value is not None:

@@ -20,6 +20,7 @@ from hpc_dl.cli.run_status import (
 from hpc_dl.errors import DataError, OptionError
 from hpc_dl.launch.slurm import record
 from hpc_dl.launch.snapshot import earlier_runs, storage
+from hpc_dl.observe.edits import read_edits
 
 _COLOURS = {
     "finished": "green",
@@ -39,7 +40,7 @@ def command(run: str | None, as_json: bool) -> None:
     Shows the state, the number of starts, the training progress and remaining time, and why a job
     is pending or has failed. A run whose loss or parameters ended up NaN or infinite has the state
     `diverged`, and a hung job shows the diagnosis. Files that a job sees although they have
-    changed since its submission are named.
+    changed since its submission are named, as are those edited since the checkpoint it resumed.
 
     Below the table, each run's node-hours over all its restarts are divided into training,
     start-up, data loading, waiting, checkpoints, repeated steps and hangs, followed by its
@@ -69,6 +70,9 @@ def command(run: str | None, as_json: bool) -> None:
         for line in lines:
             click.echo(f"{_relative(one)}: {line}")
     for status in found:
+        for line in read_edits(status.run):
+            click.echo(f"{_relative(status.run)}: {line}")
+    for status in found:
         if (goodput := read_goodput(status.run)) is not None:
             speed = "; ".join(f"{name} {text}" for name, text in speed_rows(status.run, goodput))
             lines = [describe_goodput(goodput), speed, *(goodput.notes if len(found) == 1 else ())]
@@ -90,6 +94,7 @@ def _fields(status: JobStatus) -> dict[str, object]:
     """Return a status for ``--json``. Existing scripts read the message under the key ``said``."""
     goodput = read_goodput(status.run)
     fields = status._asdict() | {"run": str(status.run), "goodput": goodput and goodput._asdict()}
+    fields["edits"] = read_edits(status.run)
     return {("said" if name == "message" else name): value for name, value in fields.items()}
 
 

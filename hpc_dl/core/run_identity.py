@@ -142,22 +142,31 @@ def may_continue(path: Path, author: Author, this: Author) -> bool:
     path = _real(path)
     if not (author.run or this.run):  # Only the directory tells such jobs apart.
         return True
+    if is_entitled(path, author, this):
+        return True
+    if author.run_id == this.run_id:  # A copy has the command of its original.
+        return False
+    # A path that both commands name is shared by accident as easily as one in the script.
+    return is_same_command(author, this) or bool(_named_by(this, path) - _named_by(author, path))
+
+
+def is_entitled(path: Path, author: Author, this: Author) -> bool:
+    """Return whether checkpoints are this run's own, or the user has given them to it."""
+    path = _real(path)
     if is_own(author, this) or (this.run and path.is_relative_to(_real(this.run))):
         return True
     accepted = [_real(x) for x in os.environ.get(CONTINUE_FROM, "").split(os.pathsep) if x]
     places = [path, _real(author.run)] if author.run else [path]
     if any(place.is_relative_to(folder) for place in places for folder in accepted):
         return True
-    if (task := current_task()) is not None and not task.needs_claim(path):
-        return True
-    if author.run_id == this.run_id:  # A copy has the command of its original.
-        return False
+    return (task := current_task()) is not None and not task.needs_claim(path)
+
+
+def is_same_command(author: Author, this: Author) -> bool:
+    """Return whether two runs have the same script and arguments."""
     if author.submitted and this.submitted:
-        is_same_command = author.submitted == this.submitted
-    else:
-        is_same_command = author.words == this.words
-    # A path that both commands name is shared by accident as easily as one in the script.
-    return is_same_command or bool(_named_by(this, path) - _named_by(author, path))
+        return author.submitted == this.submitted
+    return author.words == this.words
 
 
 def may_load(author: Author, this: Author) -> bool:
@@ -180,15 +189,19 @@ def describe_refusal(path: Path, author: Author, this: Author) -> str:
         relation = f"the run {this.run} is a copy of it, or its original"
     else:
         relation = f"this is {this}"
+    return f"{_real(path)} was saved by {author}, and {relation}. {describe_remedy(path, author)}"
+
+
+def describe_remedy(path: Path, author: Author) -> str:
+    """Return the advice for a run that has found the checkpoints of another."""
     option = shlex.quote(f"{CONTINUE_FROM}={author.run or _real(path)}")
     if SUPERVISOR in os.environ:
         how = f"pass `--set environment.{option}` to `hpc-dl resume` or `hpc-dl submit`"
     else:
         how = f"set {option}"
     return (
-        f"{_real(path)} was saved by {author}, and {relation}. To keep the runs apart, save in "
-        f"os.environ['{RUN_DIR}'], or move those checkpoints away. To load them, and replace "
-        f"them with any new ones, {how}"
+        f"To keep the runs apart, save in os.environ['{RUN_DIR}'], or move those checkpoints "
+        f"away. To load them, and replace them with any new ones, {how}"
     )
 
 

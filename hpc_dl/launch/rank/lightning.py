@@ -174,7 +174,7 @@ def _keep_runs_apart(kind: Any) -> None:
 
     @functools.wraps(dump)
     def dump_checkpoint(connector: Any, *args: Any, **kwargs: Any) -> Any:
-        mark = {checkpoints.KEY: checkpoints.this_run()._asdict()}
+        mark = {checkpoints.KEY: checkpoints.owner_facts(connector.trainer.is_global_zero)}
         return dump(connector, *args, **kwargs) | mark
 
     @functools.wraps(resume)

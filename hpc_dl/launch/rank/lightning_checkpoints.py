@@ -28,6 +28,8 @@ from hpc_dl.core.run_identity import (
     read_object,
 )
 from hpc_dl.errors import CheckpointError
+from hpc_dl.observe.edits import SOURCES_KEY, note_resume
+from hpc_dl.observe.sources import source_checksums
 
 log = logging.getLogger("hpc_dl")
 
@@ -35,6 +37,11 @@ log = logging.getLogger("hpc_dl")
 KEY = "hpc_dl_run"
 _CHECKPOINT = re.compile(r"hpc_ckpt_(\d+)\.ckpt")
 this_run = cache(current_author)
+
+
+def owner_facts(is_rank_0: bool) -> dict[str, object]:
+    """Return the entry `KEY` of a new checkpoint. Only rank 0 reads the script's files for it."""
+    return {**this_run()._asdict(), SOURCES_KEY: source_checksums() if is_rank_0 else {}}
 
 
 def reserve(folder: Path) -> Path:
@@ -97,6 +104,8 @@ def check(path: str, checkpoint: Mapping[str, Any], is_named: bool, is_rank_0: b
         raise CheckpointError(describe_refusal(Path(path), author, this))
     if is_rank_0 and (author.run, author.run_id) != (this.run, this.run_id):
         log.warning("continuing from %s, which was saved by %s", path, author)
+    if is_rank_0 and is_marked and not is_named:
+        note_resume(Path(path), checkpoint[KEY])
 
 
 def _find(folder: Path) -> dict[int, tuple[Path, Author | None]]:

@@ -37,7 +37,7 @@ from hpc_dl.core.step_clock import clock
 from hpc_dl.core.sweep_task import current_task
 from hpc_dl.errors import CheckpointError, Interrupted, OptionError, TrainingDivergedError
 from hpc_dl.observe.divergence import Divergence
-from hpc_dl.torch.transformers.checkpoints import check_owner, mark_owner
+from hpc_dl.torch.transformers.checkpoints import check_owner, mark_owner, note_start
 from hpc_dl.torch.transformers.patches import constructed_trainer, move_to_end, running_trainer
 from hpc_dl.torch.transformers.resume import Resumption
 from hpc_dl.torch.transformers.steps import TrainerSteps, checkpoint_folder
@@ -163,6 +163,8 @@ class CheckpointCallback(TrainerCallback):
             self._remember(state.global_step, checkpoint)
             clock.restored(state.global_step)
         self._scheduler = SaveScheduler(Interval(), nodes=1)
+        if hvd.rank() == 0:  # One rank's reason to stop is enough.
+            self._scheduler.inherit_gap(note_start(checkpoint), self._watcher.time_left())
         self._scheduler.start(state.global_step)
 
     def _open(self, folder: Path) -> None:
@@ -383,7 +385,7 @@ class CheckpointCallback(TrainerCallback):
         checkpoint = checkpoint_folder(self._trainer)
         self._run.save(checkpoint)
         if hvd.rank() == 0:
-            mark_owner(checkpoint)
+            mark_owner(checkpoint, self._scheduler.longest_gap)
         self._remember(step, checkpoint)
         clock.saved(step)
         if self._policy.acts and hvd.rank() == 0:

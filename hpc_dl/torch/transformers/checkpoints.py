@@ -9,6 +9,7 @@ from pathlib import Path
 import hpc_dl.torch as hvd
 from hpc_dl.checkpoint.format.files import write_durably
 from hpc_dl.checkpoint.rehearsal import current_rehearsal
+from hpc_dl.checkpoint.save_scheduler import GAP_KEY, recorded_gap
 from hpc_dl.core.run_identity import (
     Author,
     current_author,
@@ -18,6 +19,8 @@ from hpc_dl.core.run_identity import (
     read_object,
 )
 from hpc_dl.errors import CheckpointError
+from hpc_dl.observe.edits import SOURCES_KEY, note_resume
+from hpc_dl.observe.sources import source_checksums
 
 log = logging.getLogger("hpc_dl")
 
@@ -51,12 +54,28 @@ def last_checkpoint(output_dir: str | os.PathLike[str]) -> str | None:
     return path
 
 
-def mark_owner(checkpoint: Path) -> None:
+def mark_owner(checkpoint: Path, longest_gap: float = 0.0) -> None:
     """Record this run in a checkpoint that the Trainer has just written. Call it on rank 0."""
+    facts = current_author()._asdict()
+    facts |= {SOURCES_KEY: source_checksums(), GAP_KEY: round(longest_gap)}
     try:
-        write_durably(checkpoint / _AUTHOR, [json.dumps(current_author()._asdict()).encode()])
+        write_durably(checkpoint / _AUTHOR, [json.dumps(facts).encode()])
     except CheckpointError as error:  # The Trainer's own files suffice to continue.
         log.warning("%s", error)
+
+
+def note_start(checkpoint: str | os.PathLike[str] | None) -> float:
+    """Name the edits since the checkpoint that a Trainer resumes, if any. Call it on rank 0.
+
+    Returns:
+        The longest gap between steps that the checkpoint records.
+    """
+    source_checksums()  # The files may have been edited by the time of the first save.
+    if checkpoint is None:
+        return 0.0
+    facts = read_object(Path(checkpoint, _AUTHOR))
+    note_resume(Path(checkpoint), facts)
+    return recorded_gap(facts)
 
 
 def check_owner(output_dir: Path, only_loads: bool = False) -> None:

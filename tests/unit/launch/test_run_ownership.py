@@ -6,6 +6,7 @@ import shutil
 import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -13,9 +14,12 @@ from click.testing import CliRunner, Result
 
 from hpc_dl.checkpoint import Checkpointer, CheckpointError
 from hpc_dl.cli import main
+from hpc_dl.health.instrumentation import observed
 from hpc_dl.launch.rank import lightning_checkpoints
 from hpc_dl.launch.restarts.ending import FINISHED, Ending, write_ending
 from hpc_dl.launch.slurm import arrays, record
+from hpc_dl.observe import edits
+from hpc_dl.observe.sources import source_checksums
 
 #: Keeps the script and the variables of the last job. scontrol knows the jobs that have a file.
 SBATCH = """#!/bin/sh
@@ -55,8 +59,14 @@ def enter(monkeypatch: pytest.MonkeyPatch) -> Iterator[Enter]:
         accepted = saved.settings["environment"].get("HPC_DL_CONTINUE_FROM", "")
         monkeypatch.setenv("HPC_DL_CONTINUE_FROM", accepted)
         lightning_checkpoints.this_run.cache_clear()
+        script = os.path.abspath(saved.command[0])
+        monkeypatch.setattr(sys.modules["__main__"], "__file__", script, raising=False)
+        monkeypatch.setattr(observed, "has_uncounted_steps", False)
+        edits.continuation = edits.Continuation()
+        source_checksums.cache_clear()
 
     yield start
+    source_checksums.cache_clear()
     lightning_checkpoints.this_run.cache_clear()
 
 
@@ -300,3 +310,75 @@ def test_an_array_resumes_only_its_unfinished_tasks() -> None:
     assert "has finished" in hpc_dl("resume", "run", code=1).output
     hpc_dl("resume", "run", "--", "--epochs=9")
     assert arrays.tasks(Path("queued").read_text()) == list(range(6))
+
+
+# --- edited experiments ---------------------------------------------------------------------
+
+
+def run_script(steps: int, saves_last: bool = True) -> None:
+    with Checkpointer("checkpoints").track(state={"weights": np.ones(1)}) as checkpoint:
+        for step in range(checkpoint.restore() or 0, steps):
+            checkpoint.step(step + 1)
+        if saves_last:
+            checkpoint.save(steps)
+    edits.check_result()
+
+
+def finish_and_edit(enter: Enter, file: str = "config.toml") -> None:
+    """Finish the run `first`, edit a file, and enter the run `second` of the same command."""
+    Path(file).parent.mkdir(parents=True, exist_ok=True)
+    for run in ("first", "second"):
+        Path(file).write_text(f"# {run}")
+        submit(run, "--", "--settings=other/named.json")
+        enter(run)
+        if run == "first":
+            run_script(2)
+
+
+@pytest.mark.parametrize(
+    "file", ["train.py", "net/model.py", "config.toml", "conf/model/a.yaml", "other/named.json"]
+)
+def test_an_edited_run_trains_on_and_names_the_file(
+    enter: Enter, file: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("hpc_dl.observe.sources._MAX_FILES", 10_000)  # Tests are modules too.
+    monkeypatch.setitem(sys.modules, "net", SimpleNamespace(__file__="net/model.py"))
+    finish_and_edit(enter, file)
+    run_script(3)
+    for text in (caplog.text, hpc_dl("status", "second").output):
+        assert f"another version of {file}\n" in text
+        assert "nothing was trained" not in text
+
+
+@pytest.mark.parametrize("file", ["evaluate.py", "results.json", "outputs/config.yaml"])
+def test_other_files_are_no_edit(enter: Enter, file: str, caplog: pytest.LogCaptureFixture) -> None:
+    finish_and_edit(enter, file)
+    run_script(2)
+    assert "another version" not in caplog.text
+
+
+@pytest.mark.parametrize("saves_last", [True, False])
+def test_an_edited_run_fails_with_the_result_of_another(enter: Enter, saves_last: bool) -> None:
+    finish_and_edit(enter)
+    for _ in range(2):  # The first attempt must not make the checkpoint its own.
+        enter("second")
+        with pytest.raises(CheckpointError, match=r"trained nothing.*first.*config.toml") as error:
+            run_script(2, saves_last)
+    option = str(error.value).partition("pass `")[2].partition("`")[0]
+    hpc_dl("resume", "second", *option.split())
+    enter("second")
+    run_script(2, saves_last)
+
+
+@pytest.mark.parametrize("change", ["file", "argument", "nothing"])
+def test_a_job_without_a_run_is_told_that_it_has_not_trained(
+    enter: Enter, change: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    submit("unused")
+    for rate in ("1", "2"):
+        enter("unused")
+        monkeypatch.delenv("HPC_DL_RUN_DIR")
+        Path("config.toml").write_text(rate if change == "file" else "")
+        sys.argv.append(rate if change == "argument" else "")
+        run_script(2)
+    assert ("nothing was trained" in caplog.text) == (change != "nothing")
