@@ -51,6 +51,7 @@ from hpc_dl.keras.backend import (
     NAME,
     adapter,
     count_ranks,
+    dense,
     is_sparse,
     is_traced,
     outside_graph,
@@ -60,6 +61,7 @@ from hpc_dl.keras.backend import (
 )
 from hpc_dl.keras.collectives import broadcast_variables
 from hpc_dl.keras.keras2 import OptimizerHooks, keras_for_file
+from hpc_dl.keras.omissions import warn_of_late_accumulation, warn_of_repeated_rows
 from hpc_dl.keras.onebit import SharedMomentum
 from hpc_dl.keras.patches import (
     call_before_running_models,
@@ -239,6 +241,9 @@ def DistributedOptimizer(  # noqa: N802  (Horovod's name)
 
         sharded = shard_optimizer(optimizer, options, local, shard, label)
     OptimizerWrapper(optimizer, options, passes, local, label, chosen, sharded)
+    # ZeRO-2 reduces every backward pass with either kind of accumulation.
+    if options.combines and chosen.travels is Travels.GRADIENT and shard != "gradients":
+        warn_of_late_accumulation(optimizer)
     if runs_as_horovod():
         _wrapped_rates[optimizer] = _read_rate(optimizer)
     return optimizer
@@ -413,7 +418,8 @@ class OptimizerWrapper:
             OptionError: The variables changed between calls with ``backward_passes_per_step``.
             UnsupportedError: The caller is a ``LossScaleOptimizer`` around this optimizer.
         """
-        if not self._caller_is_known or is_traced():
+        is_new_caller = not self._caller_is_known or is_traced()
+        if is_new_caller:
             check_caller(self._optimizer)
             self._caller_is_known = True
         optimizer, gradients = self._optimizer, list(grads)
@@ -424,6 +430,12 @@ class OptimizerWrapper:
             variables = list(optimizer._trainable_variables)
         else:
             variables = list(trainable_variables)
+        if self._options.sparse_as_dense:
+            if not self._options.combines:  # One rank must take the same step as several.
+                gradients = [dense(g) if is_sparse(g) else g for g in gradients]
+        elif is_new_caller and self._options.combines:
+            shared = [x for x in zip(gradients, variables, strict=False) if x[1] not in self._local]
+            warn_of_repeated_rows(optimizer, shared)
         if self._passes.number > 1 or self._sharded is not None:
             build_optimizer(optimizer, variables)
         if self._reduces_each_pass:

@@ -148,6 +148,8 @@ def resumes_exactly(name):
         np.testing.assert_equal(start(case, folder / "resumed", 0), expected)
         if name == "synchronized batch norm" and COMPILE_OPTIONS and hvd.rank() == 0:
             assert "runs without XLA" in messages.pop()
+        if name == "accumulation":
+            messages = [text for text in messages if "backward_passes_per_step" not in text]
         assert not messages, messages
     return crashes
 

@@ -421,7 +421,7 @@ SETTINGS = {
 #: No other object is affected. `TARGETS` has rows for them, too.
 ON_ONE_OBJECT = {
     "hpc_dl/core/import_hooks.py": {"exec_module"},
-    "hpc_dl/keras/": {"train_function", "enumerate_epochs"},
+    "hpc_dl/keras/": {"train_function", "enumerate_epochs", "on_test_end"},
     "hpc_dl/keras/zero/": {
         *("apply", "build", "check_finite", "_clip_gradients", "finalize_variable_values"),
         *("load_own_variables", "save_own_variables", "export", "fit", "train_step"),

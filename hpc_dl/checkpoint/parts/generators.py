@@ -347,14 +347,23 @@ def _tensorflow_generator() -> LazyGenerator:
     )
 
 
+_KERAS_GENERATOR = "global_seed_generator"  # Keras has a constant for it from 3.13 on
+
+
+def global_keras_generator() -> Any:
+    """Return the ``SeedGenerator`` of unseeded ``keras.random`` calls, or None before the first."""
+    from keras.src.backend.common import global_state
+
+    return global_state.get_global_attribute(_KERAS_GENERATOR)
+
+
 def _keras_generator() -> LazyGenerator:
     import keras
     from keras.src.backend.common import global_state
 
-    name = "global_seed_generator"  # Keras has a constant for it from 3.13 on
     return LazyGenerator(
-        lambda: global_state.get_global_attribute(name),
-        lambda generator: global_state.set_global_attribute(name, generator),
+        global_keras_generator,
+        lambda generator: global_state.set_global_attribute(_KERAS_GENERATOR, generator),
         lambda: keras.random.SeedGenerator(0, name="seed_generator"),
     )
 

@@ -18,6 +18,7 @@ from hpc_dl.keras.backend import to_numpy
 from hpc_dl.keras.callbacks.patches import calling_callback_list
 from hpc_dl.keras.collectives import broadcast_variables
 from hpc_dl.keras.keras2 import Callback
+from hpc_dl.keras.omissions import Seeds, read_seeds, warn_of_common_seeds, warn_of_masked_loss
 from hpc_dl.keras.optimizer import OptimizerWrapper, distribute_outermost, distributions_of
 from hpc_dl.keras.sync_batch_norm import synchronize_over
 from hpc_dl.sync.replica_guard import check_replicas
@@ -121,6 +122,8 @@ class FitCoordinator(Callback):
         self._batches = self._steps = self._last_check = self._next_check = self._generation = 0
         self._after_fit: list[Callable[[], object]] = []
         self._checked_at = self._check_seconds = 0.0
+        self._initial_seeds: Seeds | None = None
+        """The seeds before the first step, until `_warn_of_omissions` has compared them."""
 
     def on_train_begin(self, logs: Any = None) -> None:
         """Check that all ranks have the same number of batches, if Keras knows it.
@@ -145,6 +148,8 @@ class FitCoordinator(Callback):
             self._generation = self._group.generation
             steps = (self.params or {}).get("steps") or 0
             self._compare_batches(self._exchange("begin of training", steps)[:, 0], "each epoch")
+            if self._distributions and backend.NAME != "jax":
+                self._initial_seeds = read_seeds(self.model)
 
     def on_epoch_begin(self, epoch: int, logs: dict[str, Any] | None = None) -> None:
         """Copy the first rank's learning rates to all ranks, if they differ."""
@@ -181,6 +186,7 @@ class FitCoordinator(Callback):
             self._wants_to_stop, self._model.stop_training = True, False
         if self._steps >= self._next_check:
             self._check_stop()
+            self._warn_of_omissions()
 
     def on_epoch_end(self, epoch: int, logs: dict[str, Any] | None = None) -> None:
         """Stop all ranks if one stops, and compare their weights.
@@ -202,6 +208,7 @@ class FitCoordinator(Callback):
         self._compare_batches(table[:, 1], f"epoch {epoch + 1}")
         self.model.stop_training = bool(table[:, 0].any())
         self._compare_weights(f"epoch {epoch + 1}")
+        self._warn_of_omissions()
 
     def end_epoch(self) -> None:
         """End the epoch after the current batch. Every rank must call it in the same batch."""
@@ -256,6 +263,16 @@ class FitCoordinator(Callback):
         self._next_check = self._steps + wait
         self._last_check, self._checked_at = self._steps, time.monotonic()
         self._check_seconds = self._checked_at - start
+
+    def _warn_of_omissions(self) -> None:
+        """Check the loss and the seeds once, when the ranks first meet after a step."""
+        seeds, self._initial_seeds = self._initial_seeds, None
+        if seeds is None or self._group is None:
+            return
+        if self._same_steps:  # A strategy has its own weights for the ranks.
+            warn_of_masked_loss(self.model)
+        if not self._group.is_elastic:  # A broadcast would not survive the loss of its root.
+            warn_of_common_seeds(self.model, seeds, self._process_set)
 
     def _compare_batches(self, batches: Array, when: str) -> None:
         if self._same_steps and (batches != batches[0]).any():

@@ -1,7 +1,8 @@
 """Callbacks that average metrics over the ranks and report training progress."""
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 import keras
@@ -10,6 +11,7 @@ import numpy as np
 from hpc_dl.comm import Op
 from hpc_dl.comm.protocol import Array
 from hpc_dl.core.keras_api import PACKAGES
+from hpc_dl.core.omissions import warn_of_omission
 from hpc_dl.errors import MismatchError
 from hpc_dl.keras.backend import NAME, adapter, has_global_metrics, to_numpy
 from hpc_dl.keras.callbacks.coordination import ModelCallback
@@ -78,7 +80,10 @@ class MetricStates(Callback):
 
     def on_test_end(self, logs: dict[str, Any] | None = None) -> None:
         """Keep the states of the validation metrics."""
-        self._metric_states = [*self._metric_states, *_read_metrics(self.model, "val_")]
+        self._metric_states = [
+            *self._metric_states,
+            *_read_metrics(self.model, "val_", training=False),
+        ]
 
     def _combine(self, logs: dict[str, Any], names: Sequence[str]) -> dict[str, Any]:
         """Return the named entries of an epoch's logs, for the data of all ranks. Collective."""
@@ -118,8 +123,8 @@ def _named_metrics(model: Any) -> Iterator[tuple[str, Any]]:
             yield from zip(metric.result(), metric.metrics, strict=False)
 
 
-def _read_metrics(model: Any, prefix: str) -> list[_MetricState]:
-    if global_process_set.is_single() or has_global_metrics(model, training=not prefix):
+def _read_metrics(model: Any, prefix: str, training: bool = True) -> list[_MetricState]:
+    if global_process_set.is_single() or has_global_metrics(model, training):
         return []
     return [
         _MetricState(prefix, name, metric, _values(metric), _results(prefix, name, metric))
@@ -182,13 +187,54 @@ class MetricAverageCallback(MetricStates, ReportLoss):
 
     of_all_ranks = True
 
-    def __init__(self, device: str = ""):
+    def __init__(self, device: str = "", *, in_evaluate: bool = False):
         """Create the callback.
 
         Args:
             device: Ignored; accepted for compatibility with Horovod.
+            in_evaluate: Also combine the metrics that ``model.evaluate`` returns, which every rank
+                must then call. By default, it returns those of the calling rank, with a warning.
         """
         super().__init__()
+        self._in_evaluate, self._is_fitting = in_evaluate, False
+
+    def set_model(self, model: keras.Model) -> None:
+        """Attach the callback to a model, for one call of ``fit`` or ``evaluate``."""
+        super().set_model(model)
+        self._is_fitting = False
+        if self._in_evaluate and (callbacks := calling_callback_list()) is not None:
+            # The list receives the logs that `evaluate` returns, but its callbacks only a copy.
+            callbacks.on_test_end = partial(self._end_evaluation, callbacks.on_test_end)
+
+    def on_epoch_begin(self, epoch: int, logs: dict[str, Any] | None = None) -> None:
+        """Note that the next evaluation is a validation, which `on_epoch_end` combines."""
+        super().on_epoch_begin(epoch, logs)
+        self._is_fitting = True
+
+    def on_test_end(self, logs: dict[str, Any] | None = None) -> None:
+        """Keep the states of a validation, or warn that ``evaluate`` covers only this rank."""
+        super().on_test_end(logs)
+        if self._is_local_evaluation() and not self._in_evaluate:
+            # No rank can tell whether the others evaluate too, so waiting for them might hang.
+            warn_of_omission(
+                "metrics",
+                "evaluate() returns the metrics of the calling rank's data only. If every rank "
+                "evaluates a shard, pass MetricAverageCallback(in_evaluate=True); otherwise call "
+                "evaluate() without this callback",
+                global_process_set.rank(),
+            )
+
+    def _is_local_evaluation(self) -> bool:
+        is_global = global_process_set.is_single() or has_global_metrics(self.model, training=False)
+        return not (self._is_fitting or is_global)
+
+    def _end_evaluation(
+        self, callbacks: Callable[..., None], logs: dict[str, Any] | None = None
+    ) -> None:
+        if logs is not None and self._is_local_evaluation():
+            self._metric_states = _read_metrics(self.model, "", training=False)
+            logs.update(self._combine(logs, sorted(logs)))
+        callbacks(logs)
 
     def on_epoch_end(self, epoch: int, logs: dict[str, Any] | None = None) -> None:
         """Replace the metrics in ``logs`` by those of all ranks."""

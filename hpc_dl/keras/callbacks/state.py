@@ -44,7 +44,7 @@ _WRITERS = ("ProgbarLogger", "CSVLogger", "TensorBoard")
 _SEQUENCES: dict[str, Any] = {"list": list, "tuple": tuple, "set": set, "deque": deque}
 #: The attribute in which a callback keeps its `_Changes`, from one ``fit`` to the next.
 _CHANGES = "_hpc_dl_changes"
-_IGNORED = ("model", "_model", "params", "_metric_states", _CHANGES)
+_IGNORED = ("model", "_model", "params", "_metric_states", "_is_fitting", _CHANGES)
 _STATE_DICT = "state_dict()"
 
 

@@ -1,0 +1,109 @@
+"""Warnings about Keras scripts that train differently, or wastefully, on several ranks.
+
+None of them applies to JAX, where one program takes the step for the global batch.
+"""
+
+from collections.abc import Sequence
+from typing import Any
+
+import keras
+
+from hpc_dl.checkpoint.parts.generators import global_keras_generator
+from hpc_dl.core.keras_api import inner_optimizer, variable_path
+from hpc_dl.core.omissions import warn_of_omission
+from hpc_dl.keras.backend import NAME, is_sparse, to_numpy, without_autograph
+from hpc_dl.world import ProcessSet, broadcast_object, rank
+
+#: The owner and the state (a seed and a counter) of each ``SeedGenerator``.
+Seeds = dict[Any, tuple[str, tuple[int, ...]]]
+
+
+def warn_of_late_accumulation(optimizer: Any) -> None:
+    """Warn if Keras accumulates gradients that have been reduced one by one."""
+    steps = getattr(inner_optimizer(optimizer), "gradient_accumulation_steps", None)
+    if steps and NAME != "jax":
+        warn_of_omission(
+            "traffic",
+            f"with gradient_accumulation_steps={steps}, gradients are sent {steps} times per "
+            "update. To send them once, replace it with DistributedOptimizer(..., "
+            f"backward_passes_per_step={steps}, average_aggregated_gradients=True)",
+            rank(),
+        )
+
+
+@without_autograph
+def warn_of_repeated_rows(optimizer: Any, grads_and_vars: Sequence[tuple[Any, Any]]) -> None:
+    """Warn if plain Keras 3 would update with each repetition of a row, and not with their sum."""
+    inner = inner_optimizer(optimizer)
+    # SGD is linear in the gradient, and Keras' accumulation sums the rows too.
+    is_equal = isinstance(inner, keras.optimizers.SGD) or inner.gradient_accumulation_steps
+    if NAME != "tensorflow" or is_equal:
+        return
+    if sparse := [variable for gradient, variable in grads_and_vars if is_sparse(gradient)]:
+        warn_of_omission(
+            "rows",
+            f"repeated rows in the gradient of {variable_path(sparse[0])!r} are summed before "
+            f"{type(inner).__name__} sees them, as on JAX and PyTorch. In one process, Keras on "
+            "TensorFlow does not sum them and takes larger steps for frequent indices, so a "
+            "learning rate that was tuned there may be too low. To train alike on one rank and "
+            "on many, pass sparse_as_dense=True to DistributedOptimizer, which sends whole tables",
+            rank(),
+        )
+
+
+def warn_of_masked_loss(model: Any) -> None:
+    """Warn if each rank divides a built model's loss by its own number of unmasked elements."""
+    # Only a functional or sequential model knows the masks of its outputs without being called.
+    outputs = getattr(model, "outputs", None) or ()
+    has_mask = any(getattr(output, "_keras_mask", None) is not None for output in outputs)
+    if any(
+        (has_mask or getattr(loss, "_fn_kwargs", {}).get("ignore_class") is not None)
+        and getattr(loss, "reduction", "mean") not in ("sum", "none", None)
+        for loss in keras.tree.flatten(getattr(model, "loss", None))
+        if loss is not None
+    ):
+        warn_of_omission(
+            "weight",
+            "the loss has a mask, and each rank averages over its own unmasked tokens. Unless all "
+            "ranks have equally many, that differs from the mean over the global batch. For that "
+            "mean, pass strategy='allreduce:weighted=true' to DistributedOptimizer, and call "
+            "optimizer.count_samples(tokens) in a callback's on_train_batch_begin",
+            rank(),
+        )
+
+
+def read_seeds(model: Any) -> Seeds:
+    """Return the states of a model's seed generators, and of Keras' global one if it exists."""
+    owners = {
+        generator: f"layer {layer.name!r}"
+        for layer in model._flatten_layers()
+        for generator in getattr(layer, "_seed_generators", ())
+    }
+    if (generator := global_keras_generator()) is not None:
+        owners[generator] = "keras.random"
+    return {x: (owner, tuple(to_numpy(x.state).tolist())) for x, owner in owners.items()}
+
+
+def warn_of_common_seeds(model: Any, before: Seeds, process_set: ProcessSet) -> None:
+    """Warn if the first and the last rank have drawn the same random numbers. Collective.
+
+    Args:
+        before: The result of `read_seeds` before the first step. Many layers have a generator
+            that they never use, such as an LSTM without dropout.
+    """
+    drawn = [
+        (owner, state)
+        for generator, (owner, state) in read_seeds(model).items()
+        if state[1] and before.get(generator) != (owner, state)
+    ]
+    last = process_set.ranks[-1]
+    theirs = broadcast_object({state for _, state in drawn}, last, "seeds", process_set)
+    if common := [owner for owner, state in drawn if state in theirs]:
+        warn_of_omission(
+            "seed",
+            f"{common[0]} has the same seed on ranks {process_set.ranks[0]} and {last}, so they "
+            "draw the same noise or dropout masks for different samples. Call "
+            "keras.utils.set_random_seed(seed + hvd.rank()) just before creating the model, add "
+            "hvd.rank() to the seeds of layers and SeedGenerators, and broadcast the weights",
+            rank(),
+        )

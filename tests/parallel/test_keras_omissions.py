@@ -1,0 +1,184 @@
+"""Keras on several ranks reports and trains as one process would, or a warning says why not."""
+
+import keras
+import numpy as np
+import pytest
+from keras import layers
+from keras_training import BACKEND, furthest
+
+import hpc_dl.keras as hvd
+from hpc_dl.core import omissions
+
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.ranks(2, backend=("tensorflow", "torch")),
+    pytest.mark.ranks(2, backend="jax", suite="slow"),
+    pytest.mark.ranks(1, 3, backend="tensorflow", suite="slow"),
+    # Keras' own variables on torch, with NumPy 2.
+    pytest.mark.filterwarnings("ignore:__array__ implementation:DeprecationWarning"),
+]
+without_jax = pytest.mark.skipif(BACKEND == "jax", reason="JAX does not have this option")
+SGD = keras.optimizers.SGD
+
+
+@pytest.fixture(autouse=True)
+def _world():
+    hvd.init()
+    keras.backend.clear_session(free_memory=False)
+    omissions.reported.clear()
+
+
+def warned():
+    """Return the warnings of rank 0 since the last call, on every rank."""
+    text = hvd.broadcast_object("\n".join(omissions.reported))
+    omissions.reported.clear()
+    return text
+
+
+def has_replicas():
+    """Return whether each rank takes its own step; JAX takes one on the global batch."""
+    return hvd.size() > 1 and BACKEND != "jax"
+
+
+def own(x):
+    return x[hvd.rank() :: hvd.size()]
+
+
+def classifier(package=keras):
+    dense = package.layers.Dense(1, kernel_initializer="ones")
+    net = package.Sequential([package.Input((1,)), dense])
+    metrics = [package.metrics.Recall(), package.metrics.TruePositives()]
+    net.compile(hvd.DistributedOptimizer(package.optimizers.SGD(0.0)), "mae", metrics=metrics)
+    return net, np.linspace(0, 1, 7)[:, None], np.array([1.0, 0, 1, 0, 1, 1, 1])[:, None]
+
+
+@pytest.mark.parametrize("package", ["keras", pytest.param("tf_keras", marks=pytest.mark.slow)])
+def test_evaluate_returns_the_metrics_of_all_ranks(package):
+    if package == "tf_keras" and BACKEND != "tensorflow":
+        pytest.skip("Keras 2 needs TensorFlow")
+    net, x, y = classifier(pytest.importorskip(package))
+    expected = pytest.approx(net.evaluate(x, y, verbose=0))
+    options = {"verbose": 0, "callbacks": [hvd.callbacks.MetricAverageCallback(in_evaluate=True)]}
+    history = net.fit(x, y, validation_data=(own(x), own(y)), **options).history
+    assert net.evaluate(own(x), own(y), batch_size=3, **options) == expected
+    validated = {name.split("_")[1]: v[0] for name, v in history.items() if name.startswith("val_")}
+    assert [validated[name] for name in ("loss", "recall", "true")] == expected
+    assert not warned()
+
+
+def test_evaluate_on_one_rank_returns_and_names_the_option():
+    net, x, y = classifier()
+    callbacks = [hvd.callbacks.MetricAverageCallback()]
+    net.fit(x, y, validation_data=(x, y), verbose=0, callbacks=callbacks)
+    assert not warned()
+    if hvd.rank() == 0:
+        assert net.evaluate(x, y, verbose=0, callbacks=callbacks) == net.evaluate(x, y, verbose=0)
+    assert ("in_evaluate=True" in warned()) == (hvd.size() > 1)
+
+
+def tokens():
+    """Return sequences of different lengths, with repeated tokens."""
+    rows = 2 * hvd.size()
+    return np.random.default_rng(0).integers(1, 5, (rows, 8)) * np.tri(rows, 8, dtype=int)
+
+
+def train_tagger(x, optimizer, *callbacks, mask=False, pools=False, **loss_options):
+    keras.utils.set_random_seed(0)
+    pooling = [layers.GlobalAveragePooling1D()] if pools else []
+    net = keras.Sequential([layers.Embedding(5, 4, mask_zero=mask), *pooling, layers.Dense(3)])
+    net.compile(optimizer, keras.losses.SparseCategoricalCrossentropy(True, **loss_options))
+    if hasattr(optimizer, "distribution"):
+        callbacks = [hvd.callbacks.BroadcastGlobalVariablesCallback(0), *callbacks]
+    net.fit(x, (x[:, 0] if pools else x) % 3, verbose=0, shuffle=False, callbacks=list(callbacks))
+    return net.get_weights()
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"mask": True},
+        {"mask": True, "pools": True},
+        pytest.param({"ignore_class": 0}, marks=pytest.mark.slow),
+        pytest.param({}, marks=pytest.mark.slow),
+    ],
+    ids=str,
+)
+def test_a_mask_is_named_exactly_if_it_changes_the_update(options):
+    expected = train_tagger(tokens(), SGD(1.0), **options)
+    found = train_tagger(own(tokens()), hvd.DistributedOptimizer(SGD(1.0)), **options)
+    assert ("weighted=true" in warned()) == (furthest(found, expected) > 1e-5)
+
+
+@without_jax
+@pytest.mark.slow
+def test_the_remedies_for_a_mask_give_the_update_of_one_process():
+    x = own(tokens())
+    optimizer = hvd.DistributedOptimizer(SGD(1.0), strategy="allreduce:weighted=true")
+    count = keras.callbacks.LambdaCallback(
+        on_train_batch_begin=lambda batch, logs: optimizer.count_samples(np.count_nonzero(x))
+    )
+    found = train_tagger(x, optimizer, count, mask=True)
+    assert furthest(found, train_tagger(tokens(), SGD(1.0), mask=True)) < 1e-5
+    summed = {"mask": True, "reduction": "sum"}
+    found = train_tagger(x, hvd.DistributedOptimizer(SGD(1.0), op=hvd.Sum), **summed)
+    assert furthest(found, train_tagger(tokens(), SGD(1.0), **summed)) < 1e-5
+    assert not warned()
+
+
+def test_repeated_rows_are_named_exactly_if_they_change_the_update():
+    rmsprop = keras.optimizers.RMSprop
+    plain = train_tagger(tokens(), rmsprop())
+    found = train_tagger(own(tokens()), hvd.DistributedOptimizer(rmsprop()))
+    assert ("sparse_as_dense=True" in warned()) == (furthest(found, plain) > 1e-5)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(BACKEND != "tensorflow", reason="only TensorFlow has sparse gradients")
+def test_dense_gradients_give_the_same_update_on_any_number_of_ranks():
+    class OnDenseGradients(keras.optimizers.RMSprop):
+        def update_step(self, gradient, variable, learning_rate):
+            super().update_step(hvd.backend.dense(gradient), variable, learning_rate)
+
+    expected = train_tagger(tokens(), OnDenseGradients())
+    for is_dense in (True, False) if hvd.size() > 1 else (True,):
+        optimizer = hvd.DistributedOptimizer(keras.optimizers.RMSprop(), sparse_as_dense=is_dense)
+        assert furthest(train_tagger(own(tokens()), optimizer), expected) < 1e-5
+        assert bool(warned()) != is_dense
+
+
+def train_with(*noise, **options):
+    net = keras.Sequential([keras.Input((4,)), *noise, layers.Dense(1)])
+    net.compile(hvd.DistributedOptimizer(SGD(), **options), "mse")
+    callbacks = [hvd.callbacks.BroadcastGlobalVariablesCallback(0)]
+    net.fit(np.ones((4, 4)), np.ones(4), verbose=0, callbacks=callbacks)
+
+
+def test_only_a_common_seed_that_training_draws_from_is_named():
+    keras.utils.set_random_seed(0)
+    keras.random.normal((1,))
+    idle = layers.Identity(name="idle")
+    idle.seeds = keras.random.SeedGenerator(0)
+    train_with(idle, layers.Dropout(0.5, seed=hvd.rank()))
+    assert not warned()
+    train_with(layers.Dropout(0.5, seed=hvd.rank()), layers.Dropout(0.5, name="common"))
+    assert ("layer 'common'" in warned()) == has_replicas()
+
+
+@without_jax
+@pytest.mark.slow
+@pytest.mark.parametrize("strategy", [None, "local_sgd"])
+def test_a_common_global_seed_is_named(strategy):
+    for offset in (hvd.rank(), 0):
+        assert not warned()
+        keras.utils.set_random_seed(offset)
+        train_with(layers.Lambda(lambda x: x + keras.random.normal((4,)), (4,)), strategy=strategy)
+    assert ("keras.random" in warned()) == has_replicas()
+
+
+def test_accumulation_after_the_reduction_is_named():
+    if BACKEND != "jax":
+        hvd.DistributedOptimizer(SGD(), backward_passes_per_step=4)
+        hvd.DistributedOptimizer(SGD(gradient_accumulation_steps=4), strategy="local_sgd")
+        assert not warned()
+    hvd.DistributedOptimizer(SGD(gradient_accumulation_steps=4))
+    assert ("backward_passes_per_step=4" in warned()) == has_replicas()
