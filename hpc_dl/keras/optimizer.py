@@ -87,7 +87,9 @@ from hpc_dl.sync.options import (
     GradientOptions,
     check_shared_momentum,
     compatible_compression,
+    compresses,
     gradient_options,
+    host_policy,
 )
 from hpc_dl.sync.parameters import LocalVariables, local_weights
 from hpc_dl.sync.rank_state import rename_by_position
@@ -535,6 +537,11 @@ class OptimizerWrapper:
         """
         return {} if self.strategy_steps is None else self.strategy_steps.finish()
 
+    def average_statistics_of(self, model: Any) -> None:
+        """Make `finish` average a model's batch norm statistics too. Every rank must call it."""
+        if self.strategy_steps is not None:
+            self.strategy_steps.average_statistics_of(model)
+
     def consolidate_state(self, to: int = 0) -> None:
         """Gather the full optimizer state on one rank. Collective: every rank must call it.
 
@@ -648,6 +655,11 @@ class OptimizerWrapper:
             return variables
         return [v for v in variables if self._sharded.slots.of(v).is_everywhere]
 
+    @property
+    def optimizer(self) -> Any:
+        """The optimizer that is wrapped."""
+        return self._optimizer
+
     def _register_local(self, variable: Any) -> None:
         """Exclude a variable from the reduction, so that each rank trains it independently."""
         if NAME == "jax":
@@ -713,7 +725,21 @@ class OptimizerWrapper:
 
     def _update(self, combined: Sequence[Any], variables: Sequence[Any]) -> None:
         scaled = self.scale_local(combined, variables)
+        before = self._scale_of_residuals(variables)
         self._run_update(lambda values: self._own_apply(values, variables), scaled, variables)
+        if before is not None:  # Rescale now, so that a checkpoint's residuals match its scale.
+            factor = keras.ops.divide_no_nan(self._optimizer.dynamic_scale.value, before)
+            without_autograph(self._synchronizer.rescale)(factor)
+
+    @without_autograph
+    def _scale_of_residuals(self, variables: Sequence[Any]) -> Any:
+        """Return a copy of the loss scale, or None if no compression state depends on one."""
+        optimizer, options = self._optimizer, self._options
+        has_state = options.combines and compresses(host_policy(options.compression))
+        if not (has_state and isinstance(optimizer, keras.optimizers.LossScaleOptimizer)):
+            return None
+        build_optimizer(optimizer, variables)
+        return keras.ops.copy(optimizer.dynamic_scale.value)
 
     def scale_local(self, combined: Sequence[Any], variables: Sequence[Any]) -> list[Any]:
         """Return the gradients to apply; see ``scale_local_gradients``."""

@@ -28,7 +28,7 @@ from hpc_dl.keras.synchronizer import variable_names
 from hpc_dl.strategies import Piece, Place, Strategy
 from hpc_dl.strategies.allreduce import AllReduce, chunks_of
 from hpc_dl.strategies.flat import AcceleratorModel
-from hpc_dl.strategies.session import StrategySession
+from hpc_dl.strategies.session import AverageOfTrained, StrategySession
 from hpc_dl.sync.options import GradientOptions, is_overwritten_by_gradient
 from hpc_dl.sync.parameters import unwrap_variable
 
@@ -67,6 +67,10 @@ class StrategySteps:
                 "variables yet: call optimizer.build(model.trainable_variables) first"
             )
         return self.session.finish(self._model_of(self._optimizer._trainable_variables))
+
+    def average_statistics_of(self, model: Any) -> None:
+        """Make `finish` average the statistics of a model, which the optimizer does not know."""
+        self.session.after_finish = partial(_average_statistics, model)
 
     def refuse_local(self, variable: Any) -> NoReturn:
         """Reject a local variable, which only plain all-reduce supports.
@@ -132,6 +136,22 @@ class StrategySteps:
         finally:
             hooks.remove()
             self._hooks = None
+
+
+def _average_statistics(model: Any, average: AverageOfTrained) -> None:
+    """Average the moving statistics of batch normalization layers, in one collective."""
+    variables = [
+        variable
+        for layer in model._flatten_layers()
+        if isinstance(layer, keras.layers.BatchNormalization) and layer.built
+        for variable in (layer.moving_mean, layer.moving_variance)
+    ]
+    arrays = [backend.to_numpy(variable) for variable in variables]
+    mean = average(np.concatenate(arrays, dtype=np.float64)) if arrays else None
+    if mean is not None:
+        parts = np.split(mean, np.cumsum([array.size for array in arrays[:-1]]))
+        for variable, array, part in zip(variables, arrays, parts, strict=True):
+            variable.assign(part.astype(array.dtype))
 
 
 def _arrays(gradients: Sequence[Any]) -> list[Array | None]:

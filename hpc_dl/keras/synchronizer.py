@@ -177,6 +177,19 @@ class KerasSynchronizer:
         else:
             self._load(saved)
 
+    def rescale(self, factor: Any) -> None:
+        """Multiply the residuals by a scalar tensor, the change of the loss scale."""
+        if NAME == "torch":
+            self._rescale(factor)
+        else:
+            from hpc_dl.tensorflow.host import call_for_effect
+
+            call_for_effect(lambda value: self._rescale(float(value)), [factor], process_set=None)
+
+    def _rescale(self, factor: Any) -> None:
+        if self._reduction is not None:
+            self._reduction.reducers.compression.rescale(factor)
+
     def report_loss(self, loss: float) -> None:
         """Report this rank's loss to the guard that suspends compression after a loss spike."""
         self._loss = float(loss)  # Kept for a reduction that is created later.

@@ -107,6 +107,8 @@ def fit(model: keras.Model, plan: TrainingPlan, session: Session, schedule: Sche
     recorder = _EpochRecorder(plan, session, counter, StepStatistics(model.optimizer))
     recorder.set_model(model)
     sums = RankSums(recorder.sums, recorder.resume)
+    # A resumed run may call finish() before its first fit().
+    model.optimizer.distribution.average_statistics_of(model)
     session.begin(plan, model=model, sums=sums, sent=sent)
     session.train(lambda: _train_epochs(model, plan, session, counter, rates, recorder))
     if not recorder.tested:

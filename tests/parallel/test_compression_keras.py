@@ -530,3 +530,22 @@ def test_residuals_are_sent_once_while_the_set_of_variables_changes(spec):
         )
         total = (old - new).reshape(-1) + residual
         np.testing.assert_allclose(total, mean.reshape(-1), rtol=1e-3, atol=1e-3)
+
+
+@pytest.mark.parametrize("xla", [False, pytest.param(True, marks=pytest.mark.slow)])
+def test_residuals_follow_the_loss_scale(xla):
+    if xla and keras.backend.backend() != "tensorflow":
+        pytest.skip("XLA needs TensorFlow")
+
+    def fit(optimizer):
+        keras.utils.set_random_seed(0)
+        net = keras.Sequential([keras.Input((128,)), keras.layers.Dense(128, use_bias=False)])
+        optimizer = hvd.DistributedOptimizer(optimizer, compression="topk:ratio=0.05")
+        net.compile(optimizer, "mse", jit_compile=xla)
+        x = np.random.default_rng(hvd.rank()).standard_normal((16, 128), "float32")
+        net.fit(x, x, batch_size=4, shuffle=False, verbose=0)
+        return net.get_weights()[0]
+
+    sgd = keras.optimizers.SGD
+    doubling = keras.optimizers.LossScaleOptimizer(sgd(1.0), 4.0, dynamic_growth_steps=1)
+    np.testing.assert_allclose(fit(doubling), fit(sgd(1.0)), atol=1e-6)

@@ -1,5 +1,7 @@
 """Keras on several ranks reports and trains as one process would, or a warning says why not."""
 
+import contextlib
+
 import keras
 import numpy as np
 import pytest
@@ -7,7 +9,9 @@ from keras import layers
 from keras_training import BACKEND, furthest
 
 import hpc_dl.keras as hvd
+from hpc_dl.checkpoint import Checkpointer
 from hpc_dl.core import omissions
+from hpc_dl.keras.callbacks.resume import completed_fits
 
 pytestmark = [
     pytest.mark.system,
@@ -156,7 +160,7 @@ def train_with(*noise, **options):
 def test_only_a_common_seed_that_training_draws_from_is_named():
     keras.utils.set_random_seed(0)
     keras.random.normal((1,))
-    idle = layers.Identity(name="idle")
+    idle = layers.Dense(4)
     idle.seeds = keras.random.SeedGenerator(0)
     train_with(idle, layers.Dropout(0.5, seed=hvd.rank()))
     assert not warned()
@@ -182,3 +186,88 @@ def test_accumulation_after_the_reduction_is_named():
         assert not warned()
     hvd.DistributedOptimizer(SGD(gradient_accumulation_steps=4))
     assert ("backward_passes_per_step=4" in warned()) == has_replicas()
+
+
+@pytest.fixture
+def folder(tmp_path):
+    return hvd.broadcast_object(tmp_path)
+
+
+@without_jax
+def test_an_edited_learning_rate_is_named_unless_the_script_sets_it_again(folder):
+    def train(rate, sets_rate=False):
+        net, _, _ = classifier()
+        net.optimizer.learning_rate = rate
+        with Checkpointer(folder).track(model=net) as checkpoint:
+            step = (checkpoint.restore() or 0) + 1
+            if sets_rate:
+                net.optimizer.learning_rate = rate
+            checkpoint.step(step)
+            net.optimizer.learning_rate = 0.001  # As ReduceLROnPlateau would.
+            checkpoint.save(step)
+        return warned()
+
+    assert not train(0.1)
+    assert not train(0.1)
+    assert "from 0.1 to 0.2" in train(0.2)
+    assert not train(0.3, sets_rate=True)
+
+
+def resume(folder, rate=0.0, freezes=lambda epoch: False, stop=None):
+    """Run ``fit`` as a new process would, until the end or the middle of the epoch ``stop``."""
+    completed_fits.clear()
+    net, x, y = classifier()
+    net.optimizer.learning_rate = rate
+    net.add(layers.Identity())
+
+    class Script(keras.callbacks.Callback):
+        def on_epoch_begin(self, epoch, logs=None):
+            self.epoch = epoch
+            if freezes(epoch):
+                net.layers[-1].trainable = False
+
+        def on_train_batch_begin(self, batch, logs=None):
+            if (self.epoch, batch) == (stop, 1):
+                raise InterruptedError
+
+    saves = hvd.callbacks.CheckpointCallback(folder, every_steps=1, async_save=False)
+    with contextlib.suppress(InterruptedError):
+        net.fit(x, y, 4, epochs=3, shuffle=False, verbose=0, callbacks=[Script(), saves])
+    return warned()
+
+
+@pytest.mark.slow
+def test_a_resumed_fit_names_an_edited_learning_rate_once(folder):
+    assert not resume(folder, 0.25, stop=0)
+    (message,) = resume(folder, 0.5).splitlines()
+    assert "0.25" in message
+
+
+@pytest.mark.slow
+def test_a_resumed_fit_names_freezing_that_it_has_lost(folder):
+    assert not resume(folder, freezes=lambda epoch: True, stop=0)
+    assert not resume(folder, freezes=lambda epoch: True, stop=1)
+    assert "layer.trainable" in resume(folder, freezes=lambda epoch: epoch == 0)
+
+
+@without_jax
+@pytest.mark.slow
+@pytest.mark.parametrize("is_attribute", [False, True])
+def test_a_stepping_optimizer_outside_the_model_is_named(folder, is_attribute):
+    class Custom(keras.Sequential):
+        def train_step(self, data):
+            optimizer.apply([keras.ops.ones(v.shape) for v in self.weights], self.weights)
+            return {}
+
+    net = Custom([keras.Input((1,)), layers.Dense(1, kernel_initializer="ones")])
+    net.compile(loss="mse")
+    optimizer = earlier = hvd.DistributedOptimizer(SGD())
+    net.train_step(None)
+    optimizer = hvd.DistributedOptimizer(keras.optimizers.Adam())
+    if is_attribute:
+        net.second_optimizer = optimizer
+    x = np.ones((2, 1))
+    net.fit(x, x, verbose=0, callbacks=[hvd.callbacks.CheckpointCallback(folder)])
+    text = warned()
+    assert ("Adam" in text) != is_attribute
+    assert type(earlier).__name__ not in text

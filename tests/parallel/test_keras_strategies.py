@@ -77,6 +77,17 @@ def test_fit_ends_with_equal_weights(spec):
     assert all(np.isfinite(w).all() for w in weights)
 
 
+def test_fit_ends_with_the_mean_of_the_batch_norm_statistics():
+    norm = keras.layers.BatchNormalization(momentum=0.0)
+    net = keras.Sequential([keras.Input((2,)), norm])
+    net.compile(hvd.DistributedOptimizer(keras.optimizers.SGD(), strategy="local_sgd"), "mse")
+    x = np.array([[0.0, 0.0], [2.0, 4.0]]) * hvd.rank()
+    net.fit(x, x, verbose=0, callbacks=[hvd.callbacks.BroadcastGlobalVariablesCallback(0)])
+    assert training.equal_on_all_ranks(net.get_weights())
+    expected = np.mean(hvd.allgather_object([x.mean(0), x.var(0)]), 0)
+    np.testing.assert_allclose(norm.get_weights()[2:], expected, atol=1e-5)
+
+
 def test_options_that_servers_cannot_support_are_refused():
     with pytest.raises(OptionError, match="global_clipnorm would have a different meaning"):
         hvd.DistributedOptimizer(training.OPTIMIZERS["clipped"](), strategy="parameter_server")

@@ -115,6 +115,8 @@ class FitProgress:
     """This rank's restored state, unless the world size has changed."""
     is_restored: bool = False
     """Whether the model was restored after its last fit."""
+    has_reported_edit: bool = False
+    """Whether the running fit has warned that its settings differ from the saved ones."""
 
 
 _progress: WeakKeyDictionary[Any, FitProgress] = WeakKeyDictionary()
@@ -504,6 +506,31 @@ def model_optimizers(model: Any) -> dict[str, Any]:
         if attribute != "_self_tracked_trackables"
         if keras_api.is_optimizer(value) and not any(value is k for k in known)
     }
+
+
+def saved_optimizers(model: Any) -> dict[str, Any]:
+    """Return the optimizers that are saved with a model, by name."""
+    compiled = getattr(model, "optimizer", None)
+    others = model_optimizers(model) | _submodel_optimizers(model)
+    return others if compiled is None else {"optimizer": compiled, **others}
+
+
+def learning_rates(things: Mapping[str, Any]) -> dict[str, float]:
+    """Return the learning rates that are saved with the Keras objects among these, by path.
+
+    A schedule is not saved, and neither are an optimizer's other options.
+    """
+    optimizers = {}
+    for name, thing in things.items():
+        if keras_api.is_optimizer(thing):
+            optimizers[name] = thing
+        elif keras_api.is_layer(thing) and not fit_progress(thing).has_reported_edit:
+            sync_variables(thing)
+            optimizers |= {f"{name}/{key}": x for key, x in saved_optimizers(thing).items()}
+    # An optimizer may be tracked both with its model and on its own.
+    names = {id(optimizer): name for name, optimizer in optimizers.items()}.values()
+    rates = {name: keras_api.learning_rate_variable(optimizers[name]) for name in names}
+    return {name: float(rate.numpy()) for name, rate in rates.items() if rate is not None}
 
 
 def _submodel_optimizers(model: Any) -> dict[str, Any]:

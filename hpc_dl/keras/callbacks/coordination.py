@@ -133,6 +133,8 @@ class FitCoordinator(Callback):
         """
         backend.raise_original_errors(self.model)
         self._distributions = distributions_of(self.model)
+        for distribution in self._distributions:
+            distribution.average_statistics_of(self.model)
         # With a strategy, the ranks may be at different steps and synchronize after each epoch.
         self._same_steps = all(d.strategy_steps is None for d in self._distributions)
         self._group = self._process_set.group() if self._process_set.included() else None

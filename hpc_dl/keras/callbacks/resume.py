@@ -32,11 +32,17 @@ import numpy as np
 from hpc_dl.checkpoint import Checkpointer
 from hpc_dl.checkpoint.parts import generators
 from hpc_dl.checkpoint.parts.base import is_model_parallel
-from hpc_dl.checkpoint.parts.on_keras import fit_progress, model_variables, sync_variables
+from hpc_dl.checkpoint.parts.on_keras import (
+    fit_progress,
+    model_variables,
+    saved_optimizers,
+    sync_variables,
+)
 from hpc_dl.checkpoint.rehearsal import current_rehearsal
 from hpc_dl.checkpoint.rollback import RolledBack
 from hpc_dl.comm import Op
-from hpc_dl.core.keras_api import is_keras2, keras_of, optimizer_variables
+from hpc_dl.core.keras_api import inner_optimizer, is_keras2, keras_of, optimizer_variables
+from hpc_dl.core.omissions import warn_of_omission
 from hpc_dl.errors import CheckpointError, OptionError
 from hpc_dl.keras.backend import NAME, to_numpy
 from hpc_dl.keras.callbacks import identity
@@ -45,8 +51,8 @@ from hpc_dl.keras.callbacks.divergence import BatchLosses, result_without_traini
 from hpc_dl.keras.callbacks.metrics import model_metrics
 from hpc_dl.keras.callbacks.replay import DataPosition
 from hpc_dl.keras.callbacks.state import CallbackStates, States, with_nested
-from hpc_dl.keras.optimizer import is_distributed
-from hpc_dl.world import global_process_set, is_initialized, rank, size
+from hpc_dl.keras.optimizer import OptimizerWrapper, is_distributed
+from hpc_dl.world import current, global_process_set, is_initialized, rank, size
 from hpc_dl.world.collectives import allreduce_now
 
 log = logging.getLogger("hpc_dl")
@@ -189,6 +195,7 @@ class ResumableFit:
         model, progress = self._model, fit_progress(self._model)
         progress.running, progress.is_restored = lambda: None, False
         progress.state = progress.rank_state = None
+        progress.has_reported_edit = False
         if not is_keras2(model):
             model._initial_epoch = None
         if self._skipped is not None:
@@ -197,6 +204,7 @@ class ResumableFit:
     def state(self) -> dict[str, Any]:
         """Return the position, the state of the callbacks, and what identifies the fit."""
         finish_calls(self._callbacks)
+        self._warn_of_unsaved_optimizers()
         position = {name: x for name, x in vars(self._position).items() if name != "logs"}
         return {
             "position": list(position.items()),
@@ -206,6 +214,7 @@ class ResumableFit:
             "epochs": self._callbacks.params["epochs"],
             "size": _size(),
             "backend": NAME,
+            "frozen": _frozen_layers(self._model),
         }
 
     def rank_state(self) -> dict[str, Any]:
@@ -329,6 +338,17 @@ class ResumableFit:
         checkpoint.save(self._position.step)
         self._is_saved = True
 
+    def _warn_of_unsaved_optimizers(self) -> None:
+        for wrapper, steps in _unsaved_optimizers(self._model).items():
+            if steps > self._unsaved_steps.get(wrapper, 0):  # Otherwise it is of an earlier stage.
+                warn_of_omission(
+                    "untracked",
+                    f"the {type(wrapper.optimizer).__name__} that train_step calls is not saved, "
+                    "so a resumed fit() continues without its state. Keep it in an attribute of "
+                    "the model, such as `model.second_optimizer = optimizer`",
+                    _rank(),
+                )
+
     def _metric_variables(self) -> list[Any]:
         return [variable for metric in model_metrics(self._model) for variable in metric.variables]
 
@@ -344,6 +364,7 @@ class ResumableFit:
             )
         self._position.steps = self._callbacks.params.get("steps")
         self._states = CallbackStates(callbacks, model)
+        self._unsaved_steps = weakref.WeakKeyDictionary(_unsaved_optimizers(model))
         fit_progress(model).is_restored = False
         if not self._is_tracking:
             self._is_tracking, self._settings = True, identity.read_settings(model)
@@ -444,6 +465,16 @@ class ResumableFit:
         sync_variables(self._model)
         self._states.load(self._saved["callbacks"])
         self._load_metrics(self._saved["metrics"])
+        # Between epochs, a callback may be about to change the flags anyway.
+        frozen = _frozen_layers(self._model)
+        if self._saved.get("frozen", frozen) != frozen and not self._changed_setting():
+            warn_of_omission(
+                "untracked",
+                "other layers were frozen when the checkpoint was saved, and layer.trainable is "
+                "not restored. A callback that changes it must do so in every on_epoch_begin: "
+                "test `epoch >= 5`, not `epoch == 5`",
+                _rank(),
+            )
         self._end_replay(is_training=True)
 
     def _load_metrics(self, values: list[Any]) -> None:
@@ -519,9 +550,13 @@ class ResumableFit:
                 "and its data is not seeded, pass replay_batches=False to accept that result"
             )
         if not is_unchanged:
-            _warn(
+            fit_progress(self._model).has_reported_edit = True
+            warn_of_omission(
+                "overridden",
                 f"this fit() differs from the one that it resumes: {change}. The weights and the "
-                f"learning rate are those of {self._folder}; if that is not meant, {_OWN_DIRECTORY}"
+                f"learning rate are those of {self._folder}; if that is not meant, "
+                f"{_OWN_DIRECTORY}",
+                _rank(),
             )
         if not (is_training or is_excused or (is_same_data and is_same_start)):
             _warn(
@@ -591,6 +626,28 @@ def _assign(values: Values) -> None:
         variable.assign(value)
 
 
+def _frozen_layers(model: Any) -> str:
+    """Return the indices of the layers that are not trainable, as one entry of a checkpoint."""
+    # In Keras 2, metrics are layers too, and the first step creates some.
+    metric = keras_of(model).metrics.Metric
+    layers = (layer for layer in model._flatten_layers() if not isinstance(layer, metric))
+    return json.dumps([number for number, layer in enumerate(layers) if not layer.trainable])
+
+
+def _unsaved_optimizers(model: Any) -> dict[OptimizerWrapper, int]:
+    """Return the steps of the distributed optimizers that train a model but are not part of it."""
+    if NAME == "jax" or not is_initialized():  # A stateless step cannot call such an optimizer.
+        return {}
+    saved = {id(inner_optimizer(x)) for x in saved_optimizers(model).values()}
+    variables = set(map(id, model_variables(model)))
+    return {
+        x: int(to_numpy(x.optimizer.iterations))
+        for x in current().optimizers
+        if isinstance(x, OptimizerWrapper) and id(inner_optimizer(x.optimizer)) not in saved
+        if not variables.isdisjoint(map(id, x.trained))
+    }
+
+
 def _use_savable_generators(model: Any) -> None:
     """Switch Keras 2 layers such as ``Dropout`` to ``tf.random.Generator``.
 
@@ -617,8 +674,12 @@ def _size() -> int:
     return size() if is_initialized() else 1
 
 
+def _rank() -> int:
+    return rank() if is_initialized() else 0
+
+
 def _is_first_rank() -> bool:
-    return not is_initialized() or rank() == 0
+    return _rank() == 0
 
 
 def _warn(message: str) -> None:
