@@ -15,6 +15,9 @@ bench-host: mock-gpus  ## host time, kernel launches and memory on mock GPUs, ag
 bench-startup: .venv/stamp-all  ## time from command to exit of a three-step script, against torchrun
 	$(PYTHON) benchmarks/startup.py
 
+bench-rehearse: .venv/stamp-all  ## time of `hpc-dl rehearse` for the quick start, against launching it
+	$(PYTHON) benchmarks/rehearse.py
+
 bench-ddp: .venv/stamp-all  ## step time of DDP over gloo and over the hpc_dl backend
 	$(PYTHON) benchmarks/ddp.py
 

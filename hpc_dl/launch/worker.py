@@ -110,6 +110,8 @@ def main(arguments: Sequence[str]) -> None:
         report = _run_script(arguments)
         if report.code == 0 and os.getpid() == process:
             check_library_sizes(expected or place.mpi_size)
+            if not report.resumable and (edits := sys.modules.get("hpc_dl.observe.edits")):
+                edits.check_result()
             # Rank 0 writes the outcome; every worker does in a job that may lose rank 0.
             speaks_for_job = place.rank == 0 or (ROSTER in os.environ and place.rank < expected)
             if ELASTIC in os.environ:

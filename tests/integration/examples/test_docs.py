@@ -75,6 +75,7 @@ INSTALLERS = ("make ", "pip install ")
 #: Commands that take long, and whose parts other tests run.
 SLOW = {
     "hpc-dl doctor",
+    "hpc-dl rehearse train.py",
     "hpc-dl launch -n 2 --elastic 1:2 examples/elastic/digits.py",
     "hpc-dl launch -n 4 --ddp-backend hpc_dl train.py",
     "python -m pytest -q test_ternary.py",

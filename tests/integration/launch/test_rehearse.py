@@ -46,7 +46,7 @@ def test_an_unseeded_script_resumes_exactly(rehearse):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("option", ["shard=parameters", "strategy=diloco:every=4"])
+@pytest.mark.parametrize("option", ["shard=gradients", "strategy=diloco:every=4"])
 def test_state_that_differs_between_ranks_is_no_false_alarm(rehearse, option):
     assert "each of 5 steps" in rehearse(scripts.TORCH, 0, "--steps=16", "late", option)
 
