@@ -6,11 +6,13 @@ This file holds the public interface and the order of events. Each job has a fil
 * `StatusExchange` lets the ranks agree on what to do after a step.
 * `DivergenceHandler` stops or rolls back a run that has diverged.
 * `StateLoader` loads a checkpoint, or the state that a new rank receives.
+* `OmissionChecks` warns of what the script forgets to track, resume or save.
 * `Shutdown` makes the final save, and releases the directory.
 """
 
 import logging
 import os
+import sys
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -28,6 +30,7 @@ from hpc_dl.checkpoint.divergence import (
 )
 from hpc_dl.checkpoint.membership import ElasticRanks, FixedRanks, FollowsMembers
 from hpc_dl.checkpoint.model_metadata import describe_models, describe_parameters
+from hpc_dl.checkpoint.omissions import OmissionChecks
 from hpc_dl.checkpoint.on_divergence import DivergenceHandler
 from hpc_dl.checkpoint.ownership import own_directory
 from hpc_dl.checkpoint.rehearsal import current_rehearsal
@@ -74,6 +77,7 @@ class Checkpointer:
     >>> for step in range(checkpoint.restore() or 0, steps):  # doctest: +SKIP
     ...     train_a_step()
     ...     checkpoint.step(step + 1)
+    >>> checkpoint.save(steps)  # doctest: +SKIP
     >>> checkpoint.close()  # doctest: +SKIP
     """
 
@@ -168,7 +172,9 @@ class Checkpointer:
         self._on_divergence = DivergenceHandler(
             session, self._shutdown, tracked, monitor, rollbacks, unsaved
         )
-        self._loader = StateLoader(session, tracked, monitor, self._on_divergence)
+        self._omissions = OmissionChecks(tracked, group, folder.settings)
+        self._never_saves = every_steps == sys.maxsize  # It only passes the state to new ranks.
+        self._loader = StateLoader(session, tracked, monitor, self._on_divergence, self._omissions)
 
         self.skip_list = rollbacks.skip_list
         """The batches that rollbacks have blamed, for callbacks that feed the data."""
@@ -201,6 +207,7 @@ class Checkpointer:
         """
         session = self._session
         self._tracked.add(things)
+        self._omissions.after_track()
         session.directory.models.update(describe_models(things))
         for name, part in self._tracked.modules().items():
             session.directory.parameters[name] = describe_parameters(part)
@@ -315,6 +322,8 @@ class Checkpointer:
                 "steps cannot be repeated; use 'stop'"
             )
         session.deferred, session.last_step = None, step
+        if self._omissions.awaits_step:
+            self._omissions.after_first_step(step, synchronised)
         self._on_divergence.observe(step, loss)
         # Before the sampler is asked: its epoch continues if a rank fails in the last step.
         session.membership.end_step(self._tracked.by_name.values(), step)
@@ -453,6 +462,7 @@ class Checkpointer:
         """
         session, on_divergence = self._session, self._on_divergence
         on_divergence.has_restored = True
+        self._omissions.before_restore()
         if session.elastic is not None and session.elastic.is_new:
             if has_elastic_functions():  # ``hvd.elastic.run`` sends the state instead.
                 return None
@@ -646,6 +656,8 @@ class Checkpointer:
                 self._session.scheduler.collect()  # It may hold an error that others have raised.
             self.wait()
             self._on_divergence.check_last_steps()
+            if not (self._never_saves or self.unfinished or self.divergence):
+                self._omissions.at_end(self._session.last_step, self._session.writer.last_complete)
             self._shutdown.close_communicator()
         finally:
             self._shutdown.leave(None)

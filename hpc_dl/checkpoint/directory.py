@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 from hpc_dl.checkpoint.coordination import ranks_of
 from hpc_dl.checkpoint.format.manifest import facts
 from hpc_dl.checkpoint.lock import Lock
-from hpc_dl.checkpoint.model_metadata import MODELS_KEY, PARAMETERS_KEY
+from hpc_dl.checkpoint.model_metadata import MODELS_KEY, PARAMETERS_KEY, SETTINGS_KEY
 from hpc_dl.checkpoint.node_local.nodes import open_level
 from hpc_dl.checkpoint.ownership import check_owner, owner_facts
 from hpc_dl.checkpoint.planner import Planner
@@ -60,6 +60,9 @@ class CheckpointDirectory:
         self.parameters: dict[str, dict[str, bool]] = {}
         """The parameters of the tracked torch modules, with which an export names an average."""
         self._facts[PARAMETERS_KEY] = self.parameters
+        self.settings: dict[str, Any] = {}
+        """The script's optimizer options and batch sizes, with which a resumed run compares."""
+        self._facts[SETTINGS_KEY] = self.settings
 
     def open(self, comm: Communicator, redundant: bool = True) -> Destination:
         """Open the directory. Collective: every rank of ``comm`` must call it.

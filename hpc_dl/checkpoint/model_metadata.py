@@ -24,6 +24,8 @@ MODEL = "model"
 MODELS_KEY = "models"
 #: The key in a manifest's facts for the result of `describe_parameters` for each torch module.
 PARAMETERS_KEY = "parameters"
+#: The key in a manifest's facts for the script's optimizer options and batch sizes.
+SETTINGS_KEY = "settings"
 
 
 class FrozenBase(NamedTuple):

@@ -10,6 +10,8 @@ from typing import TypeVar
 
 from hpc_dl.checkpoint.divergence import DivergenceMonitor
 from hpc_dl.checkpoint.membership import ElasticRanks
+from hpc_dl.checkpoint.model_metadata import SETTINGS_KEY
+from hpc_dl.checkpoint.omissions import OmissionChecks
 from hpc_dl.checkpoint.on_divergence import DivergenceHandler
 from hpc_dl.checkpoint.restore import restore
 from hpc_dl.checkpoint.save_session import SaveSession
@@ -34,6 +36,7 @@ class StateLoader:
         tracked: The objects that receive the state.
         monitor: Checks the loaded parameters for NaN.
         on_divergence: Rules out the checkpoints that a rollback undoes, and is told the new step.
+        omissions: Is told what was loaded.
     """
 
     def __init__(
@@ -42,8 +45,9 @@ class StateLoader:
         tracked: TrackedObjects,
         monitor: DivergenceMonitor,
         on_divergence: DivergenceHandler,
+        omissions: OmissionChecks,
     ):
-        self._session, self._tracked = session, tracked
+        self._session, self._tracked, self._omissions = session, tracked, omissions
         self._monitor, self._on_divergence = monitor, on_divergence
 
     def load_checkpoint(self, step: int | None) -> int | None:
@@ -100,6 +104,7 @@ class StateLoader:
         self._on_divergence.continue_from(found.step)
         session.writer.last_complete, session.writer.divergence = found.step, None
         clock.restored(found.step)
+        self._omissions.after_restore(found.step, (found.facts or {}).get(SETTINGS_KEY, {}))
         if ranks.rank == 0:
             if not found.own:
                 self._warn_of_data_positions()

@@ -2,7 +2,7 @@
 
 import logging
 import sys
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any, Protocol, runtime_checkable
 
@@ -36,14 +36,6 @@ from hpc_dl.world import current, is_initialized
 log = logging.getLogger("hpc_dl.checkpoint")
 
 
-@runtime_checkable
-class WrapsOptimizer(Protocol):
-    """The gradient synchronizer of a ``DistributedOptimizer`` for torch."""
-
-    def wrapped_optimizers(self) -> tuple[Any, Any] | None:
-        """Return the wrapped optimizer and the original, or None if the former was deleted."""
-
-
 class TrackedObjects:
     """Collects and loads the state of named objects."""
 
@@ -51,7 +43,8 @@ class TrackedObjects:
         self.by_name: dict[str, object] = {}
         self._leaves: list[tuple[str, Part]] = []
         self._reported_code: set[str] = set()
-        self._has_reported_optimizer = False
+        self.check_state: Callable[[dict[str, Any]], None] | None = None
+        """Is shown each result of `state`."""
 
     def add(self, things: Mapping[str, object]) -> None:
         """Add objects; see ``Checkpointer.track``."""
@@ -140,6 +133,19 @@ class TrackedObjects:
         """Return the models, optimizers and other objects, also those inside dicts and lists."""
         return [getattr(part, "thing", part) for _, part in self._leaves]
 
+    def by_path(self) -> dict[str, Any]:
+        """Return the `objects` by their paths."""
+        return {name: getattr(part, "thing", part) for name, part in self._leaves}
+
+    def optimizers(self) -> dict[str, Any]:
+        """Return the torch optimizers, and the views of sharded ones, by their paths."""
+        kind = getattr(sys.modules.get("torch.optim"), "Optimizer", ())
+        return {
+            name: thing
+            for name, thing in self.by_path().items()
+            if isinstance(thing, kind) or hasattr(thing, "whole_parameters")
+        }
+
     def needs(self) -> Needs:
         """Describe the objects for the ranks that read a checkpoint together."""
         averaged = {
@@ -180,36 +186,11 @@ class TrackedObjects:
 
     def state(self) -> dict[str, Any]:
         """Return the nested state, with that of this rank under ``OF_RANK``."""
-        if is_initialized() and current().comm.rank == 0 and not self._has_reported_optimizer:
-            self._warn_of_missing_optimizer()
         part = self._part()
-        return {**self._without_code(part.state()), OF_RANK: part.rank_state()}
-
-    def _warn_of_missing_optimizer(self) -> None:
-        """Warn if a ``DistributedOptimizer`` trains tracked parameters that no tracked one has."""
-        torch = sys.modules.get("torch")
-        kind = () if torch is None else torch.optim.Optimizer
-        tracked = [thing for thing in self.objects() if isinstance(thing, kind)]
-        if not tracked:  # The script saves only weights, or its optimizers within another object.
-            return
-        synchronizers = [x for x in current().optimizers if isinstance(x, WrapsOptimizer)]
-        pairs = [pair for x in synchronizers if (pair := x.wrapped_optimizers()) is not None]
-        # Loading the optimizer from before wrapping does not restore the wrapped one.
-        given = {id(argument) for _, argument in pairs}
-        covered = {id(p) for x in tracked if id(x) not in given for p in _parameters_of(x)}
-        names = {id(p): name for name, p in reversed(list(self.named_parameters()))}
-        for optimizer, _ in pairs:
-            for p in _parameters_of(optimizer):
-                if p.requires_grad and id(p) in names and id(p) not in covered:
-                    self._has_reported_optimizer = True
-                    log.warning(
-                        "the %s that trains %r is not tracked. Unless another tracked object holds "
-                        "it, a resumed run continues without its state. Pass the result of every "
-                        "DistributedOptimizer to track()",
-                        type(optimizer).__name__,
-                        names[id(p)],
-                    )
-                    return
+        state = {**self._without_code(part.state()), OF_RANK: part.rank_state()}
+        if self.check_state is not None:
+            self.check_state(state)
+        return state
 
     def state_for_new_rank(self) -> dict[str, Any]:
         """Return the state to send to a newly admitted rank."""
@@ -289,10 +270,6 @@ class TrackedObjects:
         part = part_of("", {**self.by_name, GENERATORS: generators()})
         assert isinstance(part, NamedParts)
         return part
-
-
-def _parameters_of(optimizer: Any) -> Iterator[Any]:
-    return (p for group in optimizer.param_groups for p in group["params"])
 
 
 def _with_own_code(part: Part, state: Any, name: str) -> Any:

@@ -27,6 +27,7 @@ from hpc_dl.checkpoint.model_metadata import (
     MODEL,
     MODELS_KEY,
     PARAMETERS_KEY,
+    SETTINGS_KEY,
     ModelDescription,
     model_metadata,
 )
@@ -162,7 +163,7 @@ def show_command(folder: Path, step: int | None, as_json: bool) -> None:
         click.echo(json.dumps(facts, indent=2))
         return
     out = console(markup=False)
-    hidden = (LAYOUT_KEY, MODELS_KEY, PARAMETERS_KEY, SOURCES_KEY)
+    hidden = (LAYOUT_KEY, MODELS_KEY, PARAMETERS_KEY, SETTINGS_KEY, SOURCES_KEY)
     facts = {key: value for key, value in entry.manifest.facts.items() if key not in hidden}
     for key, value in {**_summary(entry), **facts}.items():
         if value is not None:

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Iterator, MutableMapping, Sequen
 from contextlib import contextmanager
 from functools import partial
 from numbers import Real
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast
 
 import numpy as np
 import torch
@@ -26,7 +26,6 @@ from hpc_dl.world import Group, current
 
 if TYPE_CHECKING:
     from hpc_dl.torch.onebit import SharedMomentum
-    from hpc_dl.torch.sync.reduction import GradientReduction
 
 log = logging.getLogger("hpc_dl")
 
@@ -323,6 +322,12 @@ def check_devices(comm: Communicator, named: NamedParameters) -> None:
         )
 
 
+class _Observable(Protocol):
+    """The part of a ``GradientReduction`` that shows the local gradients."""
+
+    observers: list[Callable[[list[torch.Tensor]], None]]
+
+
 class DuplicateWorkCheck:
     """Warns if all ranks compute the same gradients, or add the same noise to their own data.
 
@@ -339,9 +344,7 @@ class DuplicateWorkCheck:
         self._generators: list[int] = []
         self._epochs = set[int]()
 
-    def after_step(
-        self, step: int, group: Group, reduction: "GradientReduction", are_local: bool
-    ) -> None:
+    def after_step(self, step: int, group: Group, reduction: _Observable, are_local: bool) -> None:
         """Follow one of the `STEPS`. Collective: every rank of the group must call it.
 
         Args:

@@ -17,6 +17,7 @@ from torch.optim import LBFGS, SGD, Adam
 import hpc_dl.torch as hvd
 from hpc_dl.checkpoint import Checkpointer
 from hpc_dl.comm.base import warn_once
+from hpc_dl.core import omissions
 from hpc_dl.errors import HpcDlError, MismatchError, OptionError, UnsupportedError
 
 pytestmark = [
@@ -224,6 +225,7 @@ def test_loading_into_the_optimizer_from_before_wrapping_warns(options, caplog):
     ],
 )
 def test_a_checkpointer_names_an_optimizer_that_it_lacks(tracked, warns, tmp_path, caplog):
+    omissions.reported.clear()
     run, other = Run(), Run()
     _of_another_model = other.optimizer(sgd)
     given = Adam(run.net[2:].parameters())

@@ -1,0 +1,226 @@
+"""Warn of what a training script omits, so that it would not resume as its author expects.
+
+The checks run at a restore, after the first step, at saves and at the end. None communicates.
+"""
+
+import math
+import sys
+import weakref
+from collections.abc import Iterator, Mapping
+from typing import TYPE_CHECKING, Any
+
+from hpc_dl.checkpoint.tracked import TrackedObjects
+from hpc_dl.checkpoint.untracked import has_scheduler, untracked_optimizers, untracked_schedulers
+from hpc_dl.core.omissions import warn_of_omission
+from hpc_dl.core.text import shortened
+from hpc_dl.world import Group
+
+if TYPE_CHECKING:
+    from hpc_dl.data.sampling.sampler import SamplerUse, ShardedSampler
+
+#: Options that choose an optimizer's kernels, and often follow the device.
+_KERNEL_OPTIONS = ("foreach", "fused", "capturable", "differentiable")
+#: The numeric options of each parameter group.
+Groups = list[dict[str, Any]]
+
+
+class OmissionChecks:
+    """Compares what a script does with what it tracks, and with the run that it resumes.
+
+    Args:
+        tracked: The tracked objects.
+        group: The ranks of the job.
+        settings: Receives the script's settings, which the manifests record. The saved state cannot
+            tell an edited learning rate from one that a schedule has changed.
+    """
+
+    def __init__(self, tracked: TrackedObjects, group: Group, settings: dict[str, Any]):
+        # A reference cycle would keep the model on its GPU until the garbage collector runs.
+        self._tracked: TrackedObjects = weakref.proxy(tracked)
+        tracked.check_state = self.check_state
+        self._group, self._settings = group, settings
+        # Values are replaced and never modified, because a background save may be reading them.
+        settings.update(optimizers={}, batches={})
+        self.awaits_step = True
+        """Whether no step has followed the start or the last restore."""
+        self._resumes = False
+        self._scheduled: list[str] = []
+        self._counted = weakref.WeakKeyDictionary({x: use.counted for x, use in _samplers()})
+        self._passes: dict[str, int] = {}
+        """How many batches of each tracked sampler make a step."""
+        self._restored_step = 0
+        self._saved_settings: Mapping[str, Any] = {}
+        self._restored_options: dict[str, Groups] = {}
+
+    def _warn(self, kind: str, message: str) -> None:
+        warn_of_omission(kind, message, self._group.comm.rank)
+
+    def after_track(self) -> None:
+        """Record the options that the script has given to newly tracked optimizers."""
+        self._settings["optimizers"] = self._describe_optimizers() | self._settings["optimizers"]
+
+    def before_restore(self) -> None:
+        """Record how the script has set up its optimizers."""
+        if not self._resumes and self.awaits_step:
+            self._resumes = True
+            self._settings["optimizers"] = self._describe_optimizers()
+            # A scheduler that is created later may be given the step, as `last_epoch`.
+            self._scheduled = [k for k, x in self._tracked.optimizers().items() if has_scheduler(x)]
+
+    def _describe_optimizers(self) -> dict[str, Any]:
+        return {
+            name: {"class": type(optimizer).__name__, "groups": _options_of(optimizer)}
+            for name, optimizer in self._tracked.optimizers().items()
+        }
+
+    def after_restore(self, step: int, settings: Mapping[str, Any]) -> None:
+        """Record what was loaded; ``settings`` are those of the run that saved it."""
+        self.awaits_step, self._restored_step, self._saved_settings = True, step, settings
+        self._counted.update({x: use.counted for x, use in _samplers()})
+        for name, optimizer in self._tracked.optimizers().items():
+            self._restored_options[name] = _options_of(optimizer)
+        # Now, because the first step may fail on the other optimizer's state.
+        for name, old, new in self._in_both_runs("optimizers"):
+            keys = [[set(group) for group in x["groups"]] for x in (old, new)]
+            # A wrapper has the keys of the optimizer within it, or none.
+            if old["class"] != new["class"] and all(keys) and keys[0] != keys[1]:
+                self._warn(
+                    "overridden",
+                    f"{name!r} has changed from {old['class']} to {new['class']}, but restore() "
+                    f"has loaded the state and the learning rate of {old['class']} into it. To "
+                    "change the optimizer, start a new run in another directory",
+                )
+                self._restored_options.pop(name, None)
+
+    def _in_both_runs(self, kind: str) -> Iterator[tuple[str, Any, Any]]:
+        """Yield the name of each object, with its settings in the checkpoint and in this run."""
+        saved = self._saved_settings.get(kind, {})
+        return ((k, saved[k], own) for k, own in self._settings[kind].items() if k in saved)
+
+    def after_first_step(self, step: int, synchronised: bool) -> None:
+        """Check that the script has continued from the restored state, with its own settings."""
+        self.awaits_step = False
+        # A step that is derived from the epoch may be lower after a resize, but is not the first.
+        if step <= 1 < self._restored_step:
+            self._warn(
+                "position",
+                f"restore() returned step {self._restored_step}, but the loop continues with step "
+                f"{step}, so each restart trains all steps again. Start counting at "
+                "`step = checkpoint.restore() or 0`",
+            )
+        for name, sampler, use in self._tracked_samplers():
+            self._passes[name] = use.counted - self._counted.get(sampler, 0)
+            if use.has_uneven_steps and use.is_mid_epoch and not synchronised:
+                self._warn(
+                    "remainder",
+                    f"{name!r} gives some ranks one batch fewer, but all must call "
+                    "checkpoint.step() equally often, or the job fails at the end of an epoch. "
+                    "Pass remainder='drop' or 'pad' to the ShardedSampler",
+                )
+        self._check_options()
+        self._check_batches()
+
+    def _check_options(self) -> None:
+        optimizers = self._tracked.optimizers()
+        for name, old, new in self._in_both_runs("optimizers"):
+            if name not in optimizers or name not in self._restored_options:
+                continue
+            restored, used = self._restored_options[name], _options_of(optimizers[name])
+            # The script may have set an option again since, as a hand-written schedule does.
+            edits = {
+                f"{key} from {before[key]} to {value}": None
+                for before, wanted, loaded, now in zip(
+                    old["groups"], new["groups"], restored, used, strict=False
+                )
+                for key, value in wanted.items()
+                if before.get(key, value) != value and loaded.get(key) == now.get(key) != value
+                if key != "lr" or "initial_lr" not in wanted
+            }
+            if edits:
+                scheduler = " (and scheduler.base_lrs)" if name in self._scheduled else ""
+                self._warn(
+                    "overridden",
+                    f"the script has changed {shortened(list(edits))}, but {name!r} trains with "
+                    f"the checkpoint's values. Set the new ones{scheduler} after restore(), with "
+                    "`for group in optimizer.param_groups: group[option] = value`, or start a new "
+                    "run in another directory",
+                )
+
+    def _check_batches(self) -> None:
+        self._record_batches()
+        for name, old, new in self._in_both_runs("batches"):
+            # The script may compensate with its batch size, or with gradient accumulation.
+            before, now = old["batch"] * old["passes"], new["batch"] * new["passes"]
+            if old["ranks"] != new["ranks"] and old["batch"] != new["batch"] and before != now:
+                schedule = ", but the scheduler keeps its old constants" if self._scheduled else ""
+                self._warn(
+                    "batch",
+                    f"the global batch of {name!r} has changed from {old['batch']} to "
+                    f"{new['batch']} with the number of ranks. The steps per epoch change with "
+                    f"it{schedule}. To keep it, divide the batch size or budget by the number of "
+                    "ranks, or pass global_batch=True to the ShardedSampler",
+                )
+
+    def _record_batches(self) -> None:
+        self._settings["batches"] = {
+            name: {"ranks": sampler.size, "batch": use.global_batch, "passes": self._passes[name]}
+            for name, sampler, use in self._tracked_samplers()
+            if self._passes.get(name)  # Otherwise it is for validation.
+        }
+
+    def _tracked_samplers(self) -> list[tuple[str, "ShardedSampler", "SamplerUse"]]:
+        names = {id(thing): name for name, thing in self._tracked.by_path().items()}
+        return [(names[id(x)], x, use) for x, use in _samplers() if id(x) in names]
+
+    def check_state(self, state: Mapping[str, Any]) -> None:
+        """Name what is missing from a state that is about to be saved."""
+        self._record_batches()  # The ranks of an elastic job may have changed.
+        if self._group.comm.rank != 0:
+            return
+        for message in (
+            *untracked_optimizers(self._tracked, state, self._resumes),
+            *untracked_schedulers(self._tracked, state, self._scheduled),
+        ):
+            self._warn("untracked", message)
+        used = [use for x, use in _samplers() if use.counted > self._counted.get(x, 0)]
+        # Beside a sampler that is saved, another one may be for validation.
+        is_saved = any(use.is_managed for use in used)
+        if self._resumes and not is_saved and any(use.is_mid_epoch for use in used):
+            self._warn(
+                "untracked",
+                "the ShardedSampler of the training loop is not tracked, so a resumed run repeats "
+                "its batches. Add checkpoint.track(sampler=sampler) before restore()",
+            )
+
+    def at_end(self, step: int, saved: int | None) -> None:
+        """Check that the last step of a run that ends normally has been saved."""
+        if not self.awaits_step and step > (saved or 0):
+            kept = "has saved nothing" if saved is None else f"the last save was of step {saved}"
+            self._warn(
+                "unsaved",
+                f"training has ended after step {step}, but {kept}. Closing a Checkpointer does "
+                "not save: add checkpoint.save(step) after the loop",
+            )
+
+
+def _samplers() -> list[tuple["ShardedSampler", "SamplerUse"]]:
+    """Describe this process's samplers, without importing their package if it has none."""
+    module = sys.modules.get("hpc_dl.data.sampling.sampler")
+    return [] if module is None else [(x, module.SamplerUse.of(x)) for x in module.live_samplers()]
+
+
+def _options_of(optimizer: Any) -> Groups:
+    """Return the numeric options as JSON. Tensors are left out: reading one waits for its GPU."""
+    return [
+        {
+            key: list(value) if isinstance(value, tuple) else value
+            for key, value in group.items()
+            if isinstance(key, str) and key not in _KERNEL_OPTIONS and _is_numeric(value)
+        }
+        for group in getattr(optimizer, "param_groups", ())
+    ]
+
+
+def _is_numeric(value: object) -> bool:
+    values = value if isinstance(value, tuple) else [value]
+    return all(isinstance(x, int | float) and math.isfinite(x) for x in values)

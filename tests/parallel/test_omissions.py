@@ -1,0 +1,229 @@
+"""A script is told once what it omits, and the correct form of the same script is told nothing."""
+
+import logging
+import sys
+from functools import partial
+from types import SimpleNamespace
+
+import pytest
+import torch
+from torch.optim import SGD, AdamW
+from torch.optim.lr_scheduler import LambdaLR
+
+import hpc_dl.torch as hvd
+from hpc_dl.checkpoint import Checkpointer
+from hpc_dl.core import omissions
+from hpc_dl.data import ShardedSampler
+from hpc_dl.health.instrumentation import watch_steps
+
+pytestmark = [pytest.mark.ranks(2), pytest.mark.ranks(2, device=("sim", "mock"), suite="slow")]
+
+DATA = torch.randn(64, 4, generator=torch.Generator().manual_seed(0))
+
+
+class Script:
+    """A training script with epochs of four steps."""
+
+    def __init__(self, folder, kind=AdamW, lr=0.01, schedule=False, wrap=True, **options):
+        torch.manual_seed(0)
+        self.folder, self.model = folder, torch.nn.Linear(4, 2)
+        self.optimizer = kind(self.model.parameters(), lr=lr)
+        if wrap:
+            self.optimizer = hvd.DistributedOptimizer(self.optimizer, **options)
+        self.scheduler = LambdaLR(self.optimizer, lambda n: (n + 1) / 20) if schedule else None
+        self.sampler = ShardedSampler(32, hvd.rank(), hvd.size(), 4)
+
+    def run(self, steps, omit="", start=lambda step: step, saves=True, passes=1, **more):
+        names = [x for x in ("model", "optimizer", "scheduler", "sampler") if x not in omit]
+        things = {name: x for name in names if (x := getattr(self, name)) is not None}
+        with Checkpointer(self.folder, every_steps=2).track(**things, **more) as checkpoint:
+            step = start(checkpoint.restore() or 0)
+            while step < steps:
+                for number, batch in enumerate(self.sampler.count(self.sampler.batches), 1):
+                    if number % passes:
+                        continue
+                    self.optimizer.zero_grad()
+                    self.model(DATA[batch]).square().mean().backward()
+                    self.optimizer.step()
+                    if self.scheduler is not None:
+                        self.scheduler.step()
+                    step += 1
+                    checkpoint.step(step)
+                    if step == steps:
+                        break
+            if saves:
+                checkpoint.save(step)
+
+
+@pytest.fixture
+def script(tmp_path):
+    hvd.init()
+    return partial(Script, hvd.broadcast_object(str(tmp_path)))
+
+
+@pytest.fixture
+def expect(caplog):
+    """Return a check that rank 0 alone has logged one warning with these words, or none."""
+    hvd.init()
+    omissions.reported.clear()
+
+    def expect(words):
+        said = [x.getMessage() for x in caplog.records if x.name == omissions.log.name]
+        assert [words in x for x in said] == ([True] if words and hvd.rank() == 0 else []), said
+
+    return expect
+
+
+@pytest.mark.parametrize("options", [{}, {"shard": "optimizer"}, {"wrap": False}], ids=str)
+@pytest.mark.parametrize("omit", ["", "optimizer", "scheduler", "sampler"])
+def test_an_untracked_object_is_named(script, expect, omit, options):
+    watch_steps()  # as under the launcher
+    script(schedule=True, **options).run(3, omit)
+    expect(omit and f"track({omit}={omit})")
+
+
+@pytest.mark.parametrize("name", ["optimizer", "scheduler", "sampler"])
+def test_another_object_may_save_it(script, expect, name):
+    run = script(schedule=True)
+    held = getattr(run, name)
+    holder = SimpleNamespace(state_dict=lambda: [held.state_dict()], load_state_dict=None)
+    run.run(3, name, holder=holder)
+    expect("")
+
+
+def test_objects_without_state_to_lose_need_no_tracking(script, expect):
+    validation = ShardedSampler(32, hvd.rank(), hvd.size(), 4)
+    batches = validation.count(validation.batches)
+    script(SGD).run(3, "optimizer", start=lambda step: next(batches) and step)
+    expect("")
+
+
+@pytest.mark.parametrize(
+    ("epoch", "step", "words"),
+    [(1, 6, ""), (0, 6, "set_epoch(0) discards"), (1, 0, "continues with step 1")],
+)
+def test_a_discarded_position_is_named(script, expect, epoch, step, words):
+    script().run(6)
+    run = script()
+    run.run(7, start=lambda _: run.sampler.set_epoch(epoch) or step)
+    expect(words)
+
+
+@pytest.mark.parametrize("reads", [False, True])
+def test_a_loop_that_ignores_the_epoch_gets_a_note(script, expect, caplog, reads):
+    script().run(6)
+    run = script()
+    with caplog.at_level(logging.INFO, "hpc_dl"):
+        run.run(9, start=lambda step: step if not reads or run.sampler.epoch else 0)
+    assert caplog.text.count("sampler.epoch == 1") == (not reads and hvd.rank() == 0)
+    expect("")
+
+
+@pytest.mark.parametrize(("steps", "words"), [(2, ""), (4, ""), (5, "last save was of step 4")])
+def test_unsaved_steps_are_named(script, expect, steps, words):
+    script().run(2)
+    script().run(steps, saves=False)
+    expect(words)
+
+
+@pytest.mark.parametrize("schedule", [False, True])
+@pytest.mark.parametrize(
+    ("edit", "words"),
+    [({}, ""), ({"lr": 0.1}, "lr from 0.01 to 0.1"), ({"kind": SGD}, "from AdamW to SGD")],
+)
+def test_an_overridden_edit_is_named(script, expect, schedule, edit, words):
+    script(schedule=schedule).run(2)
+    script(schedule=schedule, **edit).run(3)
+    expect(words)
+
+
+def test_a_script_may_set_its_own_rates(script, expect):
+    for steps, (lr, assigned) in enumerate([(0.01, 0.002), (0.01, 0.002), (0.1, 0.02)], 1):
+        run = script(lr=lr)
+        group = run.optimizer.param_groups[0]
+        run.run(steps, start=lambda step, group=group, lr=assigned: group.update(lr=lr) or step)
+    expect("")
+
+
+@pytest.mark.parametrize(
+    ("batch", "passes", "words"), [(4, 1, "from 8 to 4"), (8, 1, ""), (4, 2, "")]
+)
+def test_a_global_batch_that_follows_the_size_is_named(script, expect, batch, passes, words):
+    script().run(1)
+    run = script()
+    run.sampler = ShardedSampler(32, 0, 1, batch)
+    run.run(2, passes=passes)
+    expect(words)
+
+
+@pytest.mark.parametrize(("remainder", "words"), [("uneven", "remainder='drop'"), ("drop", "")])
+def test_uneven_steps_are_named_before_they_fail(script, expect, remainder, words):
+    run = script()
+    run.sampler = ShardedSampler(33, hvd.rank(), hvd.size(), 4, remainder=remainder)
+    run.run(1)
+    expect(words)
+
+
+def train_on(batches, device, dtype=torch.float32, **options):
+    model = torch.nn.Linear(4, 2).to(device, dtype)
+    hvd.broadcast_parameters(model.state_dict())
+    optimizer = hvd.DistributedOptimizer(SGD(model.parameters(), 0.01), **options)
+    for x in batches:
+        optimizer.zero_grad()
+        model(x.to(device, dtype)).square().mean().backward()
+        optimizer.step()
+    return optimizer
+
+
+@pytest.mark.parametrize(
+    "options", [{}, {"shard": "gradients"}, {"dtype": torch.bfloat16}], ids=str
+)
+@pytest.mark.parametrize("slices", [False, True])
+def test_ranks_with_the_same_data_are_named(expect, device, slices, options):
+    torch.manual_seed(0)
+    own = hvd.rank() if slices else 0
+    train_on((torch.randn(2, 8, 4)[own] for _ in range(11)), device, **options)
+    expect("" if slices else "identical gradients")
+
+
+@pytest.mark.parametrize(
+    ("noise", "own_seed", "samples", "words"),
+    [
+        (torch.randn, False, 20, "same random numbers"),
+        (torch.randn, True, 20, ""),
+        (torch.zeros, False, 12, ""),
+        (torch.zeros, False, 4, ""),
+    ],
+)
+def test_ranks_with_the_same_noise_are_named(expect, device, noise, own_seed, samples, words):
+    torch.manual_seed(hvd.rank() if own_seed else 0)
+    sampler = ShardedSampler(samples, hvd.rank(), hvd.size(), 2)
+    loader = torch.utils.data.DataLoader(DATA, batch_sampler=sampler.batches)
+    epochs = range(60 // samples)
+    train_on((x + noise(4) for _ in epochs for x in sampler.count(loader)), device)
+    expect(words)
+
+
+def test_a_rank_may_join_while_its_gradients_are_observed(expect):
+    optimizer = train_on([DATA] * (9 + 2 * hvd.rank()), "cpu")
+    hvd.join()
+    optimizer.step()
+    assert not optimizer._synchronizer.reduction.observers
+    expect("")
+
+
+def test_a_steady_step_calls_no_check(script):
+    run, called = script(), set()
+    with Checkpointer(run.folder, every_steps=1000, async_save=False) as checkpoint:
+        checkpoint.track(model=run.model, optimizer=run.optimizer).restore()
+        try:
+            for step in range(1, 15):
+                if step == 11:
+                    sys.setprofile(lambda frame, *_: called.add(frame.f_code.co_qualname))
+                run.model(DATA[hvd.rank()]).sum().backward()
+                run.optimizer.step()
+                checkpoint.step(step)
+        finally:
+            sys.setprofile(None)
+    assert "Checkpointer.step" in called
+    assert not [x for x in called if x.startswith(("OmissionChecks", "DuplicateWorkCheck"))]
