@@ -7,16 +7,14 @@ import math
 import sys
 import weakref
 from collections.abc import Iterator, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from hpc_dl.checkpoint.tracked import TrackedObjects
 from hpc_dl.checkpoint.untracked import has_scheduler, untracked_optimizers, untracked_schedulers
 from hpc_dl.core.omissions import warn_of_omission
+from hpc_dl.core.samplers import Sampler, SamplerUse, live_samplers
 from hpc_dl.core.text import shortened
 from hpc_dl.world import Group
-
-if TYPE_CHECKING:
-    from hpc_dl.data.sampling.sampler import SamplerUse, ShardedSampler
 
 #: Options that choose an optimizer's kernels, and often follow the device.
 _KERNEL_OPTIONS = ("foreach", "fused", "capturable", "differentiable")
@@ -40,17 +38,18 @@ class OmissionChecks:
         tracked.check_state = self.check_state
         self._group, self._settings = group, settings
         # Values are replaced and never modified, because a background save may be reading them.
-        settings.update(optimizers={}, batches={})
+        settings.update(optimizers={}, batches={}, rates={})
         self.awaits_step = True
         """Whether no step has followed the start or the last restore."""
         self._resumes = False
         self._scheduled: list[str] = []
-        self._counted = weakref.WeakKeyDictionary({x: use.counted for x, use in _samplers()})
+        self._counted = weakref.WeakKeyDictionary({x: use.counted for x, use in live_samplers()})
         self._passes: dict[str, int] = {}
         """How many batches of each tracked sampler make a step."""
         self._restored_step = 0
         self._saved_settings: Mapping[str, Any] = {}
         self._restored_options: dict[str, Groups] = {}
+        self._restored_rates: dict[str, float] = {}
 
     def _warn(self, kind: str, message: str) -> None:
         warn_of_omission(kind, message, self._group.comm.rank)
@@ -63,6 +62,7 @@ class OmissionChecks:
         """Record how the script has set up its optimizers."""
         if not self._resumes and self.awaits_step:
             self._resumes = True
+            self._settings["rates"] = self._keras_rates()
             self._settings["optimizers"] = self._describe_optimizers()
             # A scheduler that is created later may be given the step, as `last_epoch`.
             self._scheduled = [k for k, x in self._tracked.optimizers().items() if has_scheduler(x)]
@@ -73,12 +73,18 @@ class OmissionChecks:
             for name, optimizer in self._tracked.optimizers().items()
         }
 
+    def _keras_rates(self) -> dict[str, float]:
+        """Return the learning rates of Keras optimizers, the only option that these restore."""
+        module = sys.modules.get("hpc_dl.checkpoint.parts.on_keras")
+        return {} if module is None else module.learning_rates(self._tracked.by_path())
+
     def after_restore(self, step: int, settings: Mapping[str, Any]) -> None:
         """Record what was loaded; ``settings`` are those of the run that saved it."""
         self.awaits_step, self._restored_step, self._saved_settings = True, step, settings
-        self._counted.update({x: use.counted for x, use in _samplers()})
+        self._counted.update({x: use.counted for x, use in live_samplers()})
         for name, optimizer in self._tracked.optimizers().items():
             self._restored_options[name] = _options_of(optimizer)
+        self._restored_rates = self._keras_rates()
         # Now, because the first step may fail on the other optimizer's state.
         for name, old, new in self._in_both_runs("optimizers"):
             keys = [[set(group) for group in x["groups"]] for x in (old, new)]
@@ -118,6 +124,7 @@ class OmissionChecks:
                     "Pass remainder='drop' or 'pad' to the ShardedSampler",
                 )
         self._check_options()
+        self._check_keras_rates()
         self._check_batches()
 
     def _check_options(self) -> None:
@@ -146,6 +153,18 @@ class OmissionChecks:
                     "run in another directory",
                 )
 
+    def _check_keras_rates(self) -> None:
+        for name, old, new in self._in_both_runs("rates"):
+            loaded = self._restored_rates.get(name, new)
+            if new not in (old, loaded) and self._keras_rates().get(name) == loaded:
+                self._warn(
+                    "overridden",
+                    f"the script has changed the learning rate from {old:g} to {new:g}, but "
+                    f"{name!r} trains with the checkpoint's {loaded:g}. Set "
+                    "optimizer.learning_rate after restore() or in a callback's on_epoch_begin, "
+                    "or start a new run in another directory",
+                )
+
     def _check_batches(self) -> None:
         self._record_batches()
         for name, old, new in self._in_both_runs("batches"):
@@ -168,9 +187,9 @@ class OmissionChecks:
             if self._passes.get(name)  # Otherwise it is for validation.
         }
 
-    def _tracked_samplers(self) -> list[tuple[str, "ShardedSampler", "SamplerUse"]]:
+    def _tracked_samplers(self) -> list[tuple[str, Sampler, SamplerUse]]:
         names = {id(thing): name for name, thing in self._tracked.by_path().items()}
-        return [(names[id(x)], x, use) for x, use in _samplers() if id(x) in names]
+        return [(names[id(x)], x, use) for x, use in live_samplers() if id(x) in names]
 
     def check_state(self, state: Mapping[str, Any]) -> None:
         """Name what is missing from a state that is about to be saved."""
@@ -182,7 +201,7 @@ class OmissionChecks:
             *untracked_schedulers(self._tracked, state, self._scheduled),
         ):
             self._warn("untracked", message)
-        used = [use for x, use in _samplers() if use.counted > self._counted.get(x, 0)]
+        used = [use for x, use in live_samplers() if use.counted > self._counted.get(x, 0)]
         # Beside a sampler that is saved, another one may be for validation.
         is_saved = any(use.is_managed for use in used)
         if self._resumes and not is_saved and any(use.is_mid_epoch for use in used):
@@ -201,12 +220,6 @@ class OmissionChecks:
                 f"training has ended after step {step}, but {kept}. Closing a Checkpointer does "
                 "not save: add checkpoint.save(step) after the loop",
             )
-
-
-def _samplers() -> list[tuple["ShardedSampler", "SamplerUse"]]:
-    """Describe this process's samplers, without importing their package if it has none."""
-    module = sys.modules.get("hpc_dl.data.sampling.sampler")
-    return [] if module is None else [(x, module.SamplerUse.of(x)) for x in module.live_samplers()]
 
 
 def _options_of(optimizer: Any) -> Groups:

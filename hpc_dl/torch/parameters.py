@@ -398,9 +398,9 @@ class DuplicateWorkCheck:
 
 def _epochs_of_samplers(size: int) -> list[int]:
     """Return the epoch of each ``ShardedSampler`` that divides this batch among ``size`` ranks."""
-    module = sys.modules.get("hpc_dl.data.sampling.sampler")
+    module = sys.modules.get("hpc_dl.core.samplers")  # A script without a sampler does not load it.
     samplers = [] if module is None else module.live_samplers()
-    return [x.epoch for x in samplers if x.size == size and x.at_epoch_end is not None]
+    return [x.epoch for x, _ in samplers if x.size == size and x.at_epoch_end is not None]
 
 
 def _hash_generators() -> int:

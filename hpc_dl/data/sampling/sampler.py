@@ -1,18 +1,18 @@
 """`ShardedSampler`: a distributed sampler that resumes mid-epoch, on any world size."""
 
 import logging
-import weakref
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import accumulate, islice
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, TypeVar
 
 import numpy as np
 from numpy.typing import ArrayLike
 
 from hpc_dl.core.dynamo import inlined
 from hpc_dl.core.omissions import warn_of_omission
+from hpc_dl.core.samplers import SamplerUse, register_sampler
 from hpc_dl.core.skip_list import CountedBatch, SkipList, Span
 from hpc_dl.core.step_clock import timed
 from hpc_dl.data.batches import generator_reset, keep_order
@@ -36,8 +36,6 @@ from hpc_dl.errors import OptionError
 log = logging.getLogger("hpc_dl")
 
 T = TypeVar("T")
-
-_samplers = weakref.WeakValueDictionary[int, "ShardedSampler"]()
 
 
 class ShardedSampler:
@@ -181,7 +179,7 @@ class ShardedSampler:
         self._is_managed = False  # The script saves the position, or skips to it.
         self._restored: Position | None = None  # the loaded position, until a step is counted
         self._was_epoch_read = False  # since the position was loaded
-        _samplers[id(self)] = self
+        register_sampler(self)
         if rank == 0 and self._has_uneven_steps:
             log.warning(
                 "ShardedSampler: the last step of an epoch has fewer samples (%d) than there are "
@@ -862,35 +860,14 @@ class ShardedSampler:
         self._begin_balance()
         self._restored, self._was_epoch_read = self._position, False
 
-
-class SamplerUse(NamedTuple):
-    """How a script uses a sampler, from which a ``Checkpointer`` tells what the script omits."""
-
-    counted: int
-    """The number of steps that this process has counted."""
-    global_batch: float
-    """The samples in a step of all ranks, or the sum of their budgets."""
-    is_mid_epoch: bool
-    """Whether a loop over the sampler is under way, and has batches left."""
-    is_managed: bool
-    """Whether the script has saved the position, or has skipped to one."""
-    has_uneven_steps: bool
-
-    @classmethod
-    def of(cls, sampler: ShardedSampler) -> "SamplerUse":
-        """Describe a sampler without changing it."""
-        return cls(
-            sampler._counted,
-            sampler._budget * sampler.size if sampler._budget else sampler._division.per_step,
-            sampler._position.consumed > 0 and (sampler._in_batch or not sampler._looped),
-            sampler._is_managed,
-            sampler._has_uneven_steps,
+    def _use(self) -> SamplerUse:
+        return SamplerUse(
+            self._counted,
+            self._budget * self.size if self._budget else self._division.per_step,
+            self._position.consumed > 0 and (self._in_batch or not self._looped),
+            self._is_managed,
+            self._has_uneven_steps,
         )
-
-
-def live_samplers() -> list[ShardedSampler]:
-    """Return the samplers that exist in this process."""
-    return [x for reference in _samplers.valuerefs() if (x := reference()) is not None]
 
 
 def _check_batching(
