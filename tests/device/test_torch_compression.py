@@ -140,6 +140,18 @@ def test_a_step_neither_waits_nor_uses_the_host(spec, hook, device, counted, hos
         assert furthest(training.net, on_cpu.net) <= (1e-4 if "powersgd" in str(spec) else 1e-6)
 
 
+def test_two_phases_of_a_torch_codec_stay_on_the_device(device, counted, monkeypatch):
+    monkeypatch.setattr("hpc_dl.sync.exchange.tensor_layout.prefers_two_phases", lambda *_: True)
+    spec = unchecked(ChunkedTopK())
+    training = Training(spec, device).take(range(WARMUP))
+    with counted() as c:
+        training.take(range(WARMUP, STEPS))
+    assert (c.syncs, c.to_host, c.to_device) == (0, 0, 0), c
+    assert "alltoall" in c.collectives
+    assert equal_on_all_ranks(training.net)
+    assert furthest(training.net, Training(spec, "cpu").take(range(STEPS)).net) <= 1e-6
+
+
 @pytest.mark.parametrize(("spec", "syncs"), [("threshold:value=2", 1), ("topk:ratio=0.6", 0)])
 def test_only_a_data_dependent_size_is_read(spec, syncs, device, counted):
     training = Training(spec, device).take(range(WARMUP))

@@ -93,7 +93,7 @@ def compressor_of(given):
 def test_traffic_does_not_grow_with_the_ranks(given):
     compressor, unit = compressor_of(given), unit_for(*[(768, 768), (768,), (3072, 768)] * 2)
     for size in (*range(2, 17), 64, 100, 512, 4096):
-        most = 4 if size < 6 else 3 if size > 512 else 2.4
+        most = 2.4 if 6 <= size <= 512 else 3.01  # Four ranks gather three payloads and flags.
         assert bytes_per_rank(compressor, unit, size) <= most * compressor.payload_bytes(unit, size)
 
 
@@ -135,11 +135,14 @@ def test_both_phases_have_error_feedback(shapes, flat, monkeypatch):
             np.testing.assert_allclose(segment.of(traces[0].outs[number]), wanted, atol=1e-6)
 
 
-def operators_of_a_round(codec, size, layers, width=64):
+def operators_of_a_round(codec, size):
+    """Count the operators that exchange a narrow Llama of 32 layers, which fits one bucket."""
+    width = 64
     square, wide = (width, width), (3 * width, width)
     layer = [*[square] * 4, wide, wide, wide[::-1], (width,), (width,)]
-    shapes = [(1000, width), *layer * layers, (width,), (1000, width)]
+    shapes = [(1000, width), *layer * 32, (width,), (1000, width)]
     parameters = [Parameter(str(i), shape, FLOAT32) for i, shape in enumerate(shapes)]
+    assert len(parameters) == 291
     operators = Operators()
     for bucket in plan(parameters, DEVICE_BUCKET_BYTES).buckets:
         x, unit = torch.zeros(bucket.size), compression_unit(bucket)
@@ -150,8 +153,8 @@ def operators_of_a_round(codec, size, layers, width=64):
 
 
 @pytest.mark.parametrize("codec", [ChunkedTopK(0.125), RowSigns()], ids=lambda codec: codec.name)
-def test_291_tensors_on_64_ranks_take_under_5000_operators(codec):
-    assert operators_of_a_round(codec, 64, layers=32) < 5000
+def test_291_tensors_on_64_ranks_take_under_1000_operators(codec):
+    assert operators_of_a_round(codec, 64) < 1000
 
 
 def test_an_aborted_collective_is_not_decoded_and_leaves_no_trace():

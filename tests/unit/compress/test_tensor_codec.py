@@ -65,6 +65,11 @@ class TestConformance(CompressorConformance):
         return Claims(telescopes=compression.error_decay == 1)
 
 
+@pytest.mark.slow
+class TestConformanceInTwoPhases(TestConformance):
+    sizes = (8,)
+
+
 def test_the_exchange_follows_the_recurrence_of_sparseloco() -> None:
     codec, size = ChunkedTopK(chunk=256, error_decay=0.5), 3
     traces = run_steps(scheme_of(codec), size, noise(), range(3))
