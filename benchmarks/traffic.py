@@ -1,15 +1,20 @@
 """Count the bytes that compressors and strategies send on 8, 64 and 512 workers.
 
     python benchmarks/traffic.py [--workers N ...] [--method "[STRATEGY] COMPRESSION" ...]
+                                 [--most-threads 64]
 
-The workers are threads, which exchange one 512 x 1024 matrix of independent normal values for one
-step or round. Each figure is the bytes of a float32 all-reduce in every step, divided by the mean
-of the workers' counters, which exclude control messages and network headers. 512 workers need about
-10 GB of memory.
+The workers exchange one 512 x 1024 matrix of independent normal values, for one step or round. Each
+figure is the bytes of a float32 all-reduce in every step, divided by the mean of the workers'
+counters, which exclude control messages and network headers.
+
+The workers are threads. Above ``--most-threads``, only the first one runs, and a simulated
+communicator answers as if the others had sent the same. That requires equal shards, which 128, 256
+and 512 workers have.
 """
 
 import argparse
 import runpy
+from contextlib import closing
 from functools import partial
 from pathlib import Path
 
@@ -22,6 +27,7 @@ from hpc_dl.comm import Communicator
 from hpc_dl.compress import Scheme, Unit, make, policy_of
 from hpc_dl.compress.scheme import scheme_of
 from hpc_dl.strategies.base import Setting
+from hpc_dl.sync.auto.cost import SimulatedCommunicator
 from hpc_dl.sync.auto.measure import LATE
 from hpc_dl.sync.exchange import make_exchange
 from hpc_dl.sync.traffic import allreduce_bytes
@@ -42,7 +48,7 @@ def noise(rank: int) -> np.ndarray:
 
 
 class RandomModel:
-    """A model for DiLoCo and SparseLoCo, whose weights are zero at first and random once trained."""
+    """A model for DiLoCo and SparseLoCo, whose weights start at zero, and then are random."""
 
     unit, dtype = UNIT, np.dtype(np.float32)
 
@@ -72,12 +78,17 @@ def bytes_per_step(strategy: str, scheme: Scheme, comm: Communicator) -> float:
     return runner.traffic().bytes_sent / options.every
 
 
-def ratio(method: str, workers: int) -> float:
+def ratio(method: str, workers: int, most_threads: int) -> float:
     """Return how many times fewer bytes a method sends than an all-reduce."""
     strategy, _, spec = method.rpartition(" ")
     is_plugin = spec == "ternary"  # It need not be installed.
     scheme = scheme_of(runpy.run_path(str(PLUGIN))["Ternary"]()) if is_plugin else make(spec)
-    sent = run_threads(workers, partial(bytes_per_step, strategy, scheme))
+    count = partial(bytes_per_step, strategy, scheme)
+    if workers <= most_threads:
+        sent = run_threads(workers, count)
+    else:
+        with closing(SimulatedCommunicator(workers)) as comm:
+            sent = [count(comm)]
     return allreduce_bytes(4 * UNIT.size, workers) / np.mean(sent)
 
 
@@ -86,10 +97,16 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--workers", type=int, nargs="+", default=(8, 64, 512))
     parser.add_argument("--method", nargs="+", default=METHODS, help="such as 'diloco int4'")
+    parser.add_argument("--most-threads", type=int, default=64)
     options = parser.parse_args()
+    if any(n < 2 or (n > options.most_threads and 512 % n) for n in options.workers):
+        parser.error("--workers must be at least 2, and divide 512 if it is above --most-threads")
     torch.set_num_threads(1)
     rows = [
-        [method.removesuffix(" none"), *(f"{ratio(method, n):.1f}" for n in options.workers)]
+        [
+            method.removesuffix(" none"),
+            *(f"{ratio(method, n, options.most_threads):.1f}" for n in options.workers),
+        ]
         for method in options.method
     ]
     columns = ("method", *(f"{n} workers" for n in options.workers))
