@@ -59,6 +59,7 @@ class SaveSession:
         """The membership of an elastic job, or None in other jobs."""
         self.watcher = StopWatcher()
         """Records stop signals from `start` on."""
+        self._has_repeated_save = False
         self.last_step = 0
         """The last step that the script has reported."""
         self.deferred: tuple[int, bool] | None = None
@@ -136,11 +137,7 @@ class SaveSession:
         return False, changed
 
     def begin_save(self, step: int) -> None:
-        """Save in the background if possible, once the previous save is complete.
-
-        Raises:
-            CheckpointError: An edited run would save another run's last step as its own.
-        """
+        """Save in the background if possible, once the previous save is complete."""
         inherited = self.directory.inherited
         if step != self.writer.last_complete:
             edits.note_training()  # A script need not call `step`.
@@ -149,7 +146,9 @@ class SaveSession:
             and inherited.foreign_result
             and not edits.continuation.has_trained
         ):
-            raise CheckpointError(inherited.foreign_result)
+            # The step is saved already, and stays the other run's. The script may yet train.
+            self._has_repeated_save = True
+            return
         self.membership.reshard(self._tracked)
         self.scheduler.save_begins()
         self.finish_save()
@@ -159,6 +158,11 @@ class SaveSession:
             self.writer.begin(step, self._tracked.state)
         else:
             self.save_now(step)
+
+    def check_result(self) -> None:
+        """Raise a `CheckpointError` if an edited run's final save was another run's last step."""
+        if self._has_repeated_save and not edits.continuation.has_trained:
+            raise CheckpointError(self.directory.inherited.foreign_result)
 
     def save_now(self, step: int, tidy: bool = True) -> None:
         """Save synchronously. If a rank fails meanwhile, the survivors save again."""

@@ -382,3 +382,12 @@ def test_a_job_without_a_run_is_told_that_it_has_not_trained(
         sys.argv.append(rate if change == "argument" else "")
         run_script(2)
     assert ("nothing was trained" in caplog.text) == (change != "nothing")
+
+
+def test_an_edited_run_may_save_before_it_trains(enter: Enter) -> None:
+    finish_and_edit(enter)
+    with Checkpointer("checkpoints").track(state={"weights": np.ones(1)}) as checkpoint:
+        checkpoint.save(checkpoint.restore())
+        checkpoint.save(3)
+    edits.check_result()
+    assert train() == 3
