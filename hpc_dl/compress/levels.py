@@ -254,7 +254,7 @@ def _encode(
             middle = largest * _HALF + least * _HALF
             radius = largest * _HALF - least * _HALF
             # Near the largest float32, a shifted level could overflow.
-            shifted = least <= 0 <= largest and radius < INFINITE_FROM
+            shifted = bool(least <= 0 <= largest and radius < INFINITE_FROM)
             step = radius / (half - _HALF if shifted and random else half)
         else:
             largest = max(largest, -least)
@@ -331,7 +331,7 @@ def _range(
     if kind == MIN_MAX:
         middle = largest * _HALF + least * _HALF
         radius = largest * _HALF - least * _HALF
-        shifted = least <= 0 <= largest and radius < INFINITE_FROM
+        shifted = bool(least <= 0 <= largest and radius < INFINITE_FROM)
         return middle, radius / (half - _HALF if shifted and random else half), half, shifted
     largest = max(largest, -least)
     step, reach = largest / half, half
