@@ -96,6 +96,16 @@ def warn_of_common_seeds(model: Any, before: Seeds, process_set: ProcessSet) -> 
         for generator, (owner, state) in read_seeds(model).items()
         if state[1] and before.get(generator) != (owner, state)
     ]
+    if NAME == "torch":
+        import torch
+
+        # There, plain dropout ignores its generator and draws from torch's.
+        drawn += [
+            (f"layer {layer.name!r}", (torch.initial_seed(),))
+            for layer in model._flatten_layers()
+            if isinstance(layer, keras.layers.Dropout)
+            if layer.rate and layer.seed is None and layer.noise_shape is None
+        ]
     last = process_set.ranks[-1]
     theirs = broadcast_object({state for _, state in drawn}, last, "seeds", process_set)
     if common := [owner for owner, state in drawn if state in theirs]:

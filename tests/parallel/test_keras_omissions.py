@@ -166,6 +166,9 @@ def test_only_a_common_seed_that_training_draws_from_is_named():
     assert not warned()
     train_with(layers.Dropout(0.5, seed=hvd.rank()), layers.Dropout(0.5, name="common"))
     assert ("layer 'common'" in warned()) == has_replicas()
+    keras.utils.set_random_seed(hvd.rank())
+    train_with(layers.Dropout(0.5))
+    assert not warned()
 
 
 @without_jax
