@@ -26,6 +26,8 @@ _PRECISE = ("none", "fp16", "bf16", "fp8", "int8")
 _WORSE_THAN_ALONE = {"topk": 0.01, "randomk": 0.1, "sketch": 0.25}
 #: The corresponding ratios for SGD with momentum.
 _WORSE_WITH_MOMENTUM = {"randomk": 0.01, "sketch": 0.05}
+#: More ranks sparsify the average too, and SGD can then diverge at its usual learning rate.
+_MOST_TOPK_RANKS = 4
 
 
 class OptimizerTraits(NamedTuple):
@@ -106,9 +108,10 @@ def check_optimizer(optimizer: OptimizerTraits, policy: Policy) -> tuple[Policy,
     return policy._replace(auto=auto), list(dict.fromkeys(warnings))
 
 
-def default_candidates(family: Family) -> tuple[str, ...]:
-    """Return the candidates of ``compression="auto"`` for a family of optimizers."""
-    return tuple(spec for spec in DEFAULT_CANDIDATES if _keeps_loss(family, make(spec).name))
+def default_candidates(family: Family, size: int = 2) -> tuple[str, ...]:
+    """Return the candidates of ``compression="auto"`` for an optimizer family and a world size."""
+    specs = [spec for spec in DEFAULT_CANDIDATES if spec != "topk" or size <= _MOST_TOPK_RANKS]
+    return tuple(spec for spec in specs if _keeps_loss(family, make(spec).name))
 
 
 def _keeps_loss(family: Family, name: str) -> bool:
@@ -211,7 +214,7 @@ def optimizer_warning(optimizer: OptimizerTraits, scheme: Scheme) -> str | None:
         return (
             f"compression={scheme.name!r} with ratio={ratio:g} delays most of the gradient by many "
             f"steps, so {optimizer.name} with momentum can diverge at its usual learning rate. "
-            "Lower the rate, raise the ratio, or use 'topk' or 'powersgd'"
+            "Lower the rate, raise the ratio, or use 'int4'"
         )
     if optimizer.family not in ("adaptive", "sign") or optimizer.shared_momentum:
         return None
@@ -226,7 +229,7 @@ def optimizer_warning(optimizer: OptimizerTraits, scheme: Scheme) -> str | None:
         return (
             f"compression={scheme.name!r} uses error feedback, which suits optimizers that are "
             f"linear in the gradient; {optimizer.name} is not, so {cost}. Consider "
-            f"{remedy} or strategy='sparseloco'"
+            f"{remedy} or, on up to four workers, strategy='sparseloco'"
         )
     if not scheme.compressor.keeps_scale:
         return (

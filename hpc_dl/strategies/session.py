@@ -47,6 +47,9 @@ from hpc_dl.world import CallSignature, Group, ProcessSet, current
 
 log = logging.getLogger("hpc_dl.strategies")
 
+#: From this many workers on, local steps cost over 10% of the loss in ``benchmarks/equal_loss.py``.
+MANY_WORKERS = 8
+
 #: Averages a flat array over the ranks that have trained, or returns None if none has. Collective.
 AverageOfTrained = Callable[[Array], Array | None]
 
@@ -135,7 +138,7 @@ class StrategySession:
         return f"{self.strategy} on {comm.size} rank(s), compression {compression}{place}"
 
     def warn_of_worse_loss(self, optimizer: type) -> None:
-        """Warn if this strategy is known to train worse than one rank with a class of optimizer."""
+        """Warn if this strategy is known to cost much loss, at this size or with this optimizer."""
         strategy, names = self.strategy, [kind.__name__ for kind in optimizer.__mro__]
         is_delayed = isinstance(strategy, AllReduce) and strategy.delayed
         is_worse = strategy.name == "async_lock" or (is_delayed and family_of(names) == "adaptive")
@@ -145,6 +148,16 @@ class StrategySession:
                 f"{strategy} applies stale gradients, with which {names[0]} may reach a worse "
                 "loss than on one rank alone; lower the learning rate and compare, or use "
                 "strategy='diloco'",
+            )
+        size = self._group.comm.size
+        has_many = isinstance(strategy, DiLoCo | SparseLoCo) and size >= MANY_WORKERS
+        has_sgd = isinstance(strategy, SparseLoCo) and size > 1 and family_of(names) == "sgd"
+        if has_many or has_sgd:
+            warn_once(
+                self.rank,
+                f"strategy={strategy.name!r} with {names[0]} on {size} workers can end at a much "
+                "higher loss than all-reduce: with its defaults, by over 10% on small models. "
+                "Compare it with compression='int8' and no strategy before a long run",
             )
 
     def count_samples(self, number: float) -> None:

@@ -150,7 +150,7 @@ def test_the_marked_one_is_the_best(bandwidth: str) -> None:
 
 def test_ratios_are_those_of_the_bytes() -> None:
     found = rows("--optimizer", "sgd")
-    assert tuple(found) == Auto().candidates
+    assert (*found, "topk") == tuple(rows("--optimizer", "sgd", ranks=4)) == Auto().candidates
     ratios = {name: found["none"]["sent"] / row["sent"] for name, row in found.items()}
     assert ratios["none"] == 1
     assert ratios["fp16"] == pytest.approx(2, rel=1e-3)  # padded
@@ -219,6 +219,26 @@ def test_the_table_is_that_of_the_automatic_choice(
     options = [part for spec in specs for part in ("--compression", spec)]
     done = plan(*options, "--compute", "1ns", params="4M", ranks=2)
     assert done.stdout.splitlines() == logged
+
+
+@pytest.mark.parametrize(
+    ("auto", "size", "has_topk"),
+    [(Auto(), 4, True), (Auto(), 5, False), (Auto(("none", "topk")), 5, True)],
+)
+def test_auto_considers_topk_on_a_few_ranks_or_on_request(
+    auto: Auto,
+    size: int,
+    has_topk: bool,
+    caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(choose, "measure_network", lambda *_: network_of_link(size, 1e8, 0))
+    monkeypatch.setattr(choose, "measure_work", lambda *_: ExchangeCost(QUICK, ()))
+    monkeypatch.setattr(choose, "measure_cast", lambda *_: 0.0)
+    parameters = plan_command._parameters(1_000_000)
+    with caplog.at_level("INFO", "hpc_dl.compress"):
+        run_threads(size, lambda comm: choose.Chooser(auto).choose(comm, parameters, 1 << 23))
+    assert ("topk" in caplog.text) == has_topk
 
 
 def test_the_table_compares_with_the_first_where_none_is_no_candidate() -> None:

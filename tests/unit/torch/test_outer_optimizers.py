@@ -464,6 +464,21 @@ def test_a_strategy_that_loses_to_one_rank_says_so(strategy, inner, warns, caplo
     assert caplog.text.count("worse loss than on one rank alone") == warns
 
 
+@pytest.mark.parametrize(
+    ("strategy", "inner", "size", "warns"),
+    [
+        ("diloco", "adamw", 8, True),
+        ("sparseloco", "sgd", 2, True),
+        ("sparseloco", "adamw", 4, False),
+        ("sparseloco", "sgd", 1, False),
+    ],
+)
+def test_the_warning_of_loss_depends_on_size_and_optimizer(strategy, inner, size, warns, caplog):
+    warn_once.cache_clear()
+    on_ranks(size, lambda rank: begin(strategy, inner))
+    assert caplog.text.count("higher loss than all-reduce") == warns
+
+
 class ScheduleFree(torch.optim.SGD):
     def train(self): ...
     def eval(self): ...
