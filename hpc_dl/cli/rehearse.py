@@ -20,7 +20,14 @@ from hpc_dl.checkpoint.rehearsal.records import (
     read_record,
     saved_runs,
 )
-from hpc_dl.checkpoint.rehearsal.verdict import EXACT, NOT_EXACT, UNDECIDED, Verdict, judge
+from hpc_dl.checkpoint.rehearsal.verdict import (
+    EXACT,
+    NOT_EXACT,
+    UNDECIDED,
+    Verdict,
+    judge,
+    other_omissions,
+)
 from hpc_dl.cli.options import as_horovod_option
 from hpc_dl.core.launcher_env import AS_HOROVOD, REHEARSAL, RUN_DIR, TRACKERS
 from hpc_dl.core.text import plural
@@ -156,9 +163,7 @@ def _rehearse(request: Request, plan: Plan, root: Path) -> Verdict:
         return _start(request, rest, Path(tempfile.mkdtemp(dir=root)), "The resumed script")
 
     code, lines = judge(first, saved, resume)
-    # The verdict itself covers the objects that are not tracked.
-    warnings = [f"Warning: {text}" for kind, text in first[0].warnings if kind != "untracked"]
-    return Verdict(code, lines + warnings)
+    return Verdict(code, lines + [f"Warning: {text}" for text in other_omissions(first)])
 
 
 def _start(request: Request, plan: Plan, folder: Path, subject: str) -> list[Record]:
@@ -175,8 +180,7 @@ def _start(request: Request, plan: Plan, folder: Path, subject: str) -> list[Rec
             "or has a CheckpointCallback, raise --timeout or lower --steps."
         )
     if result.code and not (result.code == os.EX_TEMPFAIL and records[0].was_stopped):
-        cause = result.error or result.message
-        raise LaunchError(f"{subject} failed after {steps}, with exit code {result.code}: {cause}")
+        raise LaunchError(f"{subject} failed after {steps}: {result.message}")
     if len({len(record.steps) for record in records}) > 1:
         raise LaunchError(f"{subject} must report the same steps on every rank, but did not.")
     return records

@@ -18,7 +18,9 @@ model.to(device)
 hvd.broadcast_parameters(model.state_dict())
 average, frozen = copy.deepcopy(model), torch.nn.Linear(2, 2)
 options = dict(flag.split("=", 1) for flag in flags if "=" in flag)
-optimizer = hvd.DistributedOptimizer(torch.optim.Adam(model.parameters(), 0.01), **options)
+optimizer = torch.optim.Adam(model.parameters(), 0.0 if "idle" in flags else 0.01)
+if "unwrapped" not in flags:
+    optimizer = hvd.DistributedOptimizer(optimizer, **options)
 scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 100)
 rng, progress = np.random.default_rng(hvd.rank()), {"scale": 1.0}
 things = dict(model=model, optimizer=optimizer, sampler=sampler, scheduler=scheduler,
@@ -30,6 +32,11 @@ class Bundle:
     def load_state_dict(self, state):
         average.load_state_dict(state[0]), scheduler.load_state_dict(state[1])
 
+class Agent:
+    def __init__(self):
+        self.target = copy.deepcopy(model)
+
+agent = Agent()
 if "bundled" in flags:
     things["bundle"] = Bundle()
 name = f"checkpoints-{time.time_ns()}" if "dated" in flags else "checkpoints"
@@ -50,9 +57,15 @@ with Checkpointer(name) as checkpoint, Checkpointer("best") as best:
             step += 1
             if "late" not in flags or step > 17:
                 average[0].weight.data.lerp_(model[0].weight.data, 0.1)
+            if "warmup" in flags:
+                agent.target.load_state_dict(model.state_dict())
             if "step" not in flags:
                 checkpoint.step(step)
         scheduler.step()
+        if "target" in flags:
+            agent.target.load_state_dict(model.state_dict())
+        if "copies" in flags or ("lazy" in flags and epoch == 0):
+            extra = copy.deepcopy(model)
         if "epochs" in flags:
             checkpoint.save(step)
         if "best" in flags:

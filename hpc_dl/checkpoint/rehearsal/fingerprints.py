@@ -27,6 +27,8 @@ def leaves(state: object, path: str = "") -> Iterator[tuple[str, object]]:
     """Yield the values of a nested state with their paths."""
     if _BOOKKEEPING.fullmatch(path):
         return
+    if type(state) is list and "/fit/callbacks/" in path:
+        state = dict(state)  # The attributes of a Keras callback are saved as pairs.
     if type(state) is list and len(state) <= _LONGEST_LIST and not all(map(np.isscalar, state)):
         state = dict(enumerate(state))
     if isinstance(state, Mapping):

@@ -90,8 +90,15 @@ def _addresses(value: object) -> set[int]:
 
 def _variable_names() -> dict[int, str]:
     """Return the script's names for objects by their ID, preferring those of outer frames."""
-    names = {}
+    variables: dict[int, str] = {}
+    attributes: dict[int, str] = {}
     for frame, _ in traceback.walk_stack(None):
-        if not frame.f_globals.get("__name__", "").startswith("hpc_dl."):
-            names |= {id(x): name for name, x in frame.f_locals.items() if name != "self"}
-    return names
+        if frame.f_globals.get("__name__", "").startswith("hpc_dl."):
+            continue
+        for name, value in list(frame.f_locals.items()):
+            if name != "self":
+                variables[id(value)] = name
+            with suppress(AttributeError, TypeError):  # `vars` would wake up lazy proxies.
+                members = dict(object.__getattribute__(value, "__dict__"))
+                attributes |= {id(x): f"{name}.{key}" for key, x in members.items()}
+    return attributes | variables

@@ -22,7 +22,9 @@ from hpc_dl.checkpoint.rehearsal.records import (
 )
 from hpc_dl.checkpoint.tracked import TrackedObjects
 from hpc_dl.core import omissions
+from hpc_dl.core.arrays import TensorShard
 from hpc_dl.errors import Interrupted
+from hpc_dl.world import current, is_initialized
 
 
 class Recorder:
@@ -33,6 +35,7 @@ class Recorder:
         self._plan = Plan(*json.loads((folder / PLAN).read_text()))
         self._count, self._began = 0, 0.0
         self._owner: object = None
+        self._number = 0
         self._reported: set[str] = set()
         self._tracked = weakref.WeakSet[TrackedObjects]()
         self.has_steps = False
@@ -56,8 +59,10 @@ class Recorder:
         Returns:
             The exception with which to end the script, if this was the last step of the plan.
         """
+        if not self.has_steps and owner is self._owner and number == self._number:
+            return None  # A final save repeats that of the last epoch.
         plan = self._plan
-        self._owner, self._count = owner, self._count + 1
+        self._owner, self._number, self._count = owner, number, self._count + 1
         self._began = self._began or time.monotonic()
         is_last = self._count >= plan.steps
         if self._count in plan.saves:
@@ -69,7 +74,8 @@ class Recorder:
         if is_last or self._count == 1 or self._count - 1 in saved_runs(self._folder):
             objects = [thing for tracked in self._tracked for thing in tracked.objects()]
             untracked = find_untracked(objects, values)
-        self._write("step", Step(number, {path: fingerprint(x) for path, x in values}, untracked))
+        fingerprints = {path: fingerprint(x) for path, x in values}
+        self._write("step", Step(number, fingerprints, untracked, _weights(owner, values)))
         for message, kind in omissions.reported.items():
             if message not in self._reported:
                 self._reported.add(message)
@@ -95,6 +101,19 @@ class Recorder:
 
     def _write(self, kind: str, value: object) -> None:
         write_event(self._folder, job_group().comm.rank, kind, value)
+
+
+def _weights(owner: object, values: list[tuple[str, object]]) -> dict[str, bool]:
+    """Return `Step.weights` for the models that a checkpointer tracks."""
+    if not isinstance(owner, TrackedObjects):
+        return {}
+    names = {name for name, x in owner.named_parameters() if getattr(x, "requires_grad", True)}
+    has_strategy = is_initialized() and current().strategy_steps > 0
+    return {
+        path: not (has_strategy or isinstance(value, TensorShard))
+        for path, value in values
+        if path.replace("/variables/", "/", 1) in names  # Keras' state has this extra level.
+    }
 
 
 @functools.cache

@@ -53,6 +53,8 @@ class Step(NamedTuple):
     state: dict[str, Fingerprint]
     untracked: list[Untracked] | None
     """None if the heap was not searched after this step."""
+    weights: dict[str, bool]
+    """The paths of the trainable parameters, and whether each should be equal on all ranks."""
 
 
 @dataclass
@@ -80,9 +82,10 @@ def read_record(folder: Path, rank: int) -> Record:
         # A rank that was killed may have left half a line.
         for kind, value in (json.loads(line) for line in file if line.endswith("\n")):
             if kind == "step":
-                number, state, found = value
+                number, state, found, weights = value
                 state = {path: Fingerprint(*x) for path, x in state.items()}
-                record.steps.append(Step(number, state, found and [Untracked(*x) for x in found]))
+                untracked = found and [Untracked(*x) for x in found]
+                record.steps.append(Step(number, state, untracked, weights))
             elif kind == "directory":
                 record.directories.append(value)
             elif kind == "warning":

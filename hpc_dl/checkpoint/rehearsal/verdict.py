@@ -69,6 +69,8 @@ def judge(first: list[Record], saved: int, resume: Callable[[], list[Record]]) -
         return Verdict(NOT_EXACT, _wrong_start(first[0], saved, second[0], advice))
     lost, doubts = _untracked(first, saved, second, advice)
     lost += [f"Likely cause: {text}" for kind, text in second[0].warnings if kind == "position"]
+    warnings = dict.fromkeys(first[0].warnings + second[0].warnings)
+    named = [f"Likely cause: {text}" for kind, text in warnings if kind == "untracked"]
     notes, differences = [], _differences(expected, actual)
     is_reproducible = True
     if differences:
@@ -89,7 +91,8 @@ def judge(first: list[Record], saved: int, resume: Callable[[], list[Record]]) -
         early = range(position, position + _EARLY_STEPS)
         gap, jitter = _distance(expected, actual, early), _distance(actual, again, early)
         if lost or is_reproducible or gap > _ABOVE_NOISE * jitter > 0:
-            lost = [_describe(difference, *pair), *(lost or [_likely_cause(*pair), advice])]
+            causes = lost or named or [_likely_cause(*pair), advice]
+            lost = [_describe(difference, *pair), *causes]
         else:
             doubts += [
                 _describe(difference, *pair),
@@ -103,6 +106,12 @@ def judge(first: list[Record], saved: int, resume: Callable[[], list[Record]]) -
         ending = "goes on" if second[0].was_stopped else f"ends after step {actual[0][-1].number}"
         lost.append(f"The first start trained until step {last}, but the resumed one {ending}.")
         lost += [_LOOP] if advice is _OTHER_STATE else []
+    start, end = first[0].steps[saved - 1], expected[0][-1]
+    if end.weights and end.weights.keys().isdisjoint(_changed(start, end)):
+        doubts.append(
+            f"No weight has changed between steps {start.number} and {last}, so training was not "
+            "tested. If it begins later, let it begin sooner or raise --steps."
+        )
     if lost or doubts:
         return Verdict(NOT_EXACT if lost else UNDECIDED, lost + doubts + notes)
     if first[0].was_stopped:
@@ -110,11 +119,29 @@ def judge(first: list[Record], saved: int, resume: Callable[[], list[Record]]) -
             "The script had not ended, so later steps and their total were not compared. To test "
             "those, give it a few short epochs, or raise --steps."
         )
+        if others := sorted(f"`{x.variable}`" for x in end.untracked or () if x.variable):
+            notes.append(
+                f"Not tracked, with no loss so far: {shortened(others)}. Track any that changes "
+                "later, such as a target network or a moving average after its warm-up."
+            )
     summary = (
-        f"After a resume from step {first[0].steps[saved - 1].number}, the tracked state was "
+        f"After a resume from step {start.number}, the tracked state was "
         f"equal in each of {plural(len(actual[0]), 'step')}, up to step {last}."
     )
     return Verdict(EXACT, [summary, *notes])
+
+
+def other_omissions(first: list[Record]) -> list[str]:
+    """Return the warnings about a first start that do not concern its resume."""
+    warnings = [text for kind, text in first[0].warnings if kind != "untracked"]
+    a, b = first[0].steps[-1], first[-1].steps[-1]
+    if paths := [path for path in _changed(a, b) if a.weights.get(path) and b.weights.get(path)]:
+        warnings.append(
+            f"these weights differ between ranks after step {a.number}: {shortened(paths)}. Unless "
+            "each rank should train its own, wrap their optimizer in hvd.DistributedOptimizer, "
+            "and broadcast the initial weights"
+        )
+    return warnings
 
 
 def _advice(step: Step) -> str:
@@ -155,6 +182,7 @@ def _untracked(
         at_save = {x.identity: x.digest for x in before.steps[saved].untracked or ()}
         resumed = {x.digest for x in after.steps[0].untracked or ()}
         latest = {x.identity: x for step in before.steps[saved:] for x in step.untracked or ()}
+        seen = [x for step in before.steps for x in step.untracked or ()]
         # The script may restore an object by other means, or derive it from the tracked state.
         restored = {
             (x.variable, x.kind)
@@ -164,18 +192,32 @@ def _untracked(
         for key, thing in latest.items():
             if (thing.variable, thing.kind) in restored:
                 continue
-            if thing.digest != initial.get(key):
+            # A copy of the best model is another object each time, under the same name.
+            versions = {
+                x.digest for x in seen if (x.variable, x.kind) == (thing.variable, thing.kind)
+            }
+            if key not in initial and len(versions) == 1:
+                doubts.append(
+                    f"{_subject(thing)} was created during training, and is not tracked. Create it "
+                    "before training, and track it unless it is constant."
+                )
+            elif thing.digest != initial.get(key):
                 lost.append(_name(thing, "changes, but is not tracked", advice))
             elif thing.is_scheduler and before.was_stopped and key in at_save:
                 doubts.append(_name(thing, "is not tracked, and has not stepped yet", advice))
     return list(dict.fromkeys(lost)), list(dict.fromkeys(doubts))
 
 
+def _subject(thing: Untracked) -> str:
+    return f"The {thing.kind} `{thing.variable}`" if thing.variable else f"One {thing.kind}"
+
+
 def _name(thing: Untracked, problem: str, advice: str) -> str:
-    subject = f"The {thing.kind} `{thing.variable}`" if thing.variable else f"One {thing.kind}"
+    subject = _subject(thing)
     if advice is not _OTHER_STATE:
         return f"{subject} {problem}. Make it part of the model, or pass it to the trainer."
-    argument = f"{thing.variable or thing.kind.lower()}={thing.variable or '...'}"
+    keyword = thing.variable.rpartition(".")[2] or thing.kind.lower()
+    argument = f"{keyword}={thing.variable or '...'}"
     return f"{subject} {problem}. Before restore(), add:\n    checkpoint.track({argument})"
 
 

@@ -36,6 +36,7 @@ def rehearse(tmp_path):
         assert "own output is written as usual" in done.stderr
         assert listing() == before
         assert not (tmp_path / "runs").exists()
+        assert ("differ between ranks" in done.stdout) == ("unwrapped" in words)
         return done.stdout
 
     return run
@@ -43,6 +44,11 @@ def rehearse(tmp_path):
 
 def test_an_unseeded_script_resumes_exactly(rehearse):
     assert "each of 9 steps" in rehearse(scripts.TORCH, 0, "--steps=20", "compression=int8")
+
+
+@pytest.mark.slow
+def test_an_optimizer_that_is_not_wrapped_gets_a_warning(rehearse):
+    assert "hvd.DistributedOptimizer" in rehearse(scripts.TORCH, 0, "unwrapped")
 
 
 @pytest.mark.slow
@@ -75,5 +81,7 @@ def test_a_variable_that_a_callback_loses_is_found(rehearse, name):
 
 
 def test_a_script_that_fails_or_hangs_is_undecided(rehearse):
-    assert "ZeroDivisionError" in rehearse("1 / 0", 2)
+    output = rehearse("1 / 0", 2)
+    assert "ZeroDivisionError" in output
+    assert "Traceback" not in output  # The launcher has printed it.
     assert "0 steps in 1 s" in rehearse("import time; time.sleep(999)", 2, "--timeout=1")

@@ -10,6 +10,7 @@ from click.testing import CliRunner
 from rehearsed_scripts import TORCH
 
 import hpc_dl.torch as hvd
+from hpc_dl.checkpoint.rehearsal.fingerprints import leaves
 from hpc_dl.cli import rehearse as cli
 from hpc_dl.core import omissions
 from hpc_dl.errors import HpcDlError, Interrupted
@@ -28,7 +29,7 @@ def start_here(request, *_):
         except Interrupted:
             return JobResult(75)
         except HpcDlError as error:
-            return JobResult(1, error=str(error))
+            return JobResult(1, str(error), error="Traceback")
         finally:
             hvd.shutdown()
     return JobResult(0)
@@ -56,15 +57,19 @@ def rehearse(tmp_path, monkeypatch):
     [
         ("", 0, "from step 17, the tracked state was equal in each of 7 steps, up to step 24"),
         ("--steps 20", 0, "their total were not compared"),
+        ("warmup --steps 20", 0, "no loss so far: `agent.target`, `frozen`"),
         ("best", 0, "7 steps"),
         ("bundled average scheduler", 0, "7 steps"),
         ("clock", 0, "differ in every start: progress/time"),
-        ("step epochs", 0, "up to step 24"),
+        ("step epochs", 0, "from step 16"),
+        ("step epochs rng", 1, "first differs after step 24"),
         ("scheduler", 1, "checkpoint.track(scheduler=scheduler)"),
         ("optimizer", 1, "checkpoint.track(optimizer=optimizer)"),
         ("average", 1, "checkpoint.track(average=average)"),
         ("average late --steps 20", 1, "checkpoint.track(average=average)"),
-        ("sampler", 1, "first differs after step 18"),
+        ("target", 1, "checkpoint.track(target=agent.target)"),
+        ("copies", 1, "checkpoint.track(extra=extra)"),
+        ("sampler", 1, "Likely cause: the ShardedSampler of the training loop is not tracked"),
         ("rng", 1, "model/0.weight"),
         ("progress", 1, "checkpoint.track(progress=progress"),
         ("progress jitter", 1, "first differs after step 18"),
@@ -73,6 +78,8 @@ def rehearse(tmp_path, monkeypatch):
         ("dated", 1, "the same name in every start"),
         ("jitter", 2, "also differ from each other"),
         ("scheduler --steps 6", 2, "is not tracked, and has not stepped yet"),
+        ("lazy", 2, "`extra` was created during training"),
+        ("idle", 2, "No weight has changed"),
         ("step", 2, "ends too soon"),
         ("step save", 2, "never saves"),
         ("strategy=hogwild", 2, "is asynchronous"),
@@ -84,6 +91,12 @@ def test_the_verdict_names_the_omission(rehearse, tmp_path, words, code, text):
     assert text in output
     assert output.count("changes, but is not tracked") <= 1
     assert os.listdir(tmp_path) == ["train.py"]
+
+
+def test_the_attributes_of_keras_callbacks_are_compared_by_name():
+    callbacks = {"EarlyStopping": [("wait", ("value", 1)), ("best", ("value", 0.5))]}
+    paths = dict(leaves({"model": {"fit": {"callbacks": callbacks}}}))
+    assert list(paths) == [f"model/fit/callbacks/EarlyStopping/{x}" for x in ("wait", "best")]
 
 
 def test_slow_steps_shorten_the_default_length(rehearse, monkeypatch):
