@@ -223,6 +223,13 @@ def _name(thing: Untracked, problem: str, advice: str) -> str:
 
 def _changed(a: Step, b: Step) -> list[str]:
     old, new = ({path: x.text for path, x in step.state.items()} for step in (a, b))
+    # Keras names a variable by where it is built, which a restore changes. Match those by position.
+    gone, added = (
+        [path for path, x in one.state.items() if x.sample and path not in other.state]
+        for one, other in ((a, b), (b, a))
+    )
+    if len(gone) == len(added):
+        new |= {before: new.pop(after) for before, after in zip(gone, added, strict=True)}
     return [path for path in old | new if old.get(path) != new.get(path)]
 
 
@@ -273,4 +280,6 @@ def _likely_cause(expected: Step, actual: Step) -> str:
             "Likely cause: the resumed script draws other random numbers, because it seeds or "
             "draws after the restore, or because a loader starts its epoch over."
         )
+    if all("/fit/callbacks/" in path for path in changed):
+        return "Likely cause: validation reads other batches, or a callback loses its state."
     return "Likely cause: the position in the data, a generator or a variable is not restored."

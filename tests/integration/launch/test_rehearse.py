@@ -80,6 +80,12 @@ def test_a_variable_that_a_callback_loses_is_found(rehearse, name):
     assert "first differs" in rehearse(getattr(scripts, name), 1, "--steps=20", "lost")
 
 
+@pytest.mark.slow
+def test_keras_resumes_exactly_on_one_rank(rehearse):
+    """Without a broadcast, the first step builds the optimizer, under other names."""
+    rehearse(scripts.KERAS, 0, "--ranks=1", KERAS_BACKEND="tensorflow")
+
+
 def test_a_script_that_fails_or_hangs_is_undecided(rehearse):
     output = rehearse("1 / 0", 2)
     assert "ZeroDivisionError" in output

@@ -11,6 +11,8 @@ from rehearsed_scripts import TORCH
 
 import hpc_dl.torch as hvd
 from hpc_dl.checkpoint.rehearsal.fingerprints import leaves
+from hpc_dl.checkpoint.rehearsal.records import Fingerprint, Record, Step
+from hpc_dl.checkpoint.rehearsal.verdict import judge
 from hpc_dl.cli import rehearse as cli
 from hpc_dl.core import omissions
 from hpc_dl.errors import HpcDlError, Interrupted
@@ -97,6 +99,15 @@ def test_the_attributes_of_keras_callbacks_are_compared_by_name():
     callbacks = {"EarlyStopping": [("wait", ("value", 1)), ("best", ("value", 0.5))]}
     paths = dict(leaves({"model": {"fit": {"callbacks": callbacks}}}))
     assert list(paths) == [f"model/fit/callbacks/EarlyStopping/{x}" for x in ("wait", "best")]
+
+
+@pytest.mark.parametrize(("digest", "code"), [("#same", 0), ("#other", 1)])
+def test_a_variable_that_keras_renames_is_compared_by_value(digest, code):
+    def start(numbers, path, text):
+        return [Record([Step(n, {path: Fingerprint(text, [1.0])}, [], {}) for n in numbers])]
+
+    first = start([1, 2], "adam/momentum", "#same")
+    assert judge(first, 1, lambda: start([2], "adam/adam/momentum", digest)).code == code
 
 
 def test_slow_steps_shorten_the_default_length(rehearse, monkeypatch):
