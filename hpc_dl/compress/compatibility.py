@@ -26,7 +26,7 @@ _PRECISE = ("none", "fp16", "bf16", "fp8", "int8")
 _WORSE_THAN_ALONE = {"topk": 0.01, "randomk": 0.1, "sketch": 0.25}
 #: The corresponding ratios for SGD with momentum.
 _WORSE_WITH_MOMENTUM = {"randomk": 0.01, "sketch": 0.05}
-#: More ranks sparsify the average too, and SGD can then diverge at its usual learning rate.
+#: More ranks either gather over twice the bytes, or sparsify the average too, which costs loss.
 _MOST_TOPK_RANKS = 4
 
 

@@ -78,7 +78,7 @@ def low_ratio_warning(
     if not getattr(compressor, "fixed", True):
         return (
             f"{subject} sends every worker's entries to all others, so on {size} workers it can "
-            "reach less than half of its ratio on two. Use compression='topk', whose traffic does "
+            "reach less than half of its ratio on two. Use compression='int4', whose traffic does "
             "not grow with the number of workers"
         )
     if compressor.name == "chunked_topk":

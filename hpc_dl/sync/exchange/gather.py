@@ -1,9 +1,12 @@
 """Sparse exchanges: average selected entries by all-gather or, with many ranks, in two phases.
 
-An all-gather costs n - 1 times the entries of one rank, and two phases less than twice as many. In
-two phases, entries are sent to the rank that sums their shard. That rank selects again, keeps a
-server residual, and sends its selection to all (after Li and Hoefler, "Near-optimal sparse
-allreduce", PPoPP 2022).
+An all-gather costs n - 1 times the entries of one rank. If that exceeds a float16 all-reduce,
+entries are instead sent to the rank that sums their shard. That rank selects again, keeps a server
+residual, and sends its selection to all (after Li and Hoefler, "Near-optimal sparse allreduce",
+PPoPP 2022).
+
+Two phases would send less from three ranks on, but the second selection passes as few as one in n
+of the entries, and delays the rest. At the same ``ratio``, that can train much worse.
 """
 
 from typing import Any, cast
@@ -11,29 +14,16 @@ from typing import Any, cast
 import numpy as np
 
 from hpc_dl.comm import Op
-from hpc_dl.compress import Array, Floats, Sparse, Sparsifier, State, Step, Unit
+from hpc_dl.compress import Array, Floats, Sparse, Sparsifier, State, Step
 from hpc_dl.compress.topk import scatter_add, select_largest
 from hpc_dl.sync.exchange.base import StepState
-from hpc_dl.sync.exchange.two_phase import (
-    ShardedExchange,
-    prefers_two_phases,
-    uses_flat_collectives,
-)
+from hpc_dl.sync.exchange.two_phase import ShardedExchange, uses_flat_collectives
 
 #: The product of world size and density above which an all-gather costs more than a float16
 #: all-reduce.
 DENSE_ABOVE = 0.5
 #: The size of an entry: an int32 index and a float32 value.
 ENTRY_BYTES = 8
-
-
-def sums_shards(sparsifier: Sparsifier, unit: Unit, size: int, density: float) -> bool:
-    """Return whether ``size`` ranks exchange this fraction of the entries in two phases."""
-    if size * density > DENSE_ABOVE:
-        return True
-    # Without a fixed count, the second phase sends every entry of the sum, which saves nothing.
-    entries = density * unit.size
-    return sparsifier.fixed and prefers_two_phases(entries, 2 * max(1, entries / size))
 
 
 class GatherExchange(ShardedExchange):
@@ -56,8 +46,7 @@ class GatherExchange(ShardedExchange):
     ) -> tuple[int, bool]:
         chosen = self._select(bucket, new.residual, new.compressor, step) if finite else None
         total = self.memory.zeros(len(bucket))
-        density = self._density(chosen, step)
-        two_phases = sums_shards(self._sparsifier, self.unit, step.size, density)
+        two_phases = self.comm.size * self._density(chosen, step) > DENSE_ABOVE
         if two_phases:
             rows, sent = self._sum_shards(_as_rows(chosen), total, new, step)
         else:

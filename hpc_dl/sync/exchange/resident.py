@@ -28,7 +28,7 @@ from hpc_dl.compress.random import key_of
 from hpc_dl.compress.topk import SMALLEST_NORMAL, Largest, Threshold, count_of
 from hpc_dl.sync.exchange.base import Attempt, Exchange, StepState
 from hpc_dl.sync.exchange.device_memory import ResidentMemory
-from hpc_dl.sync.exchange.gather import DENSE_ABOVE, sums_shards
+from hpc_dl.sync.exchange.gather import DENSE_ABOVE
 from hpc_dl.sync.exchange.hierarchical import HierarchicalExchange
 from hpc_dl.sync.exchange.two_phase import ShardedExchange
 from hpc_dl.sync.traffic import allreduce_bytes
@@ -453,8 +453,8 @@ class ResidentTopKExchange(ResidentGatherExchange):
         self._bounds = self.memory.from_host(np.array(self._shards, np.int64))
 
     def _sums_shards(self, step: Step) -> bool:
-        compressor = cast(Largest, self.scheme.compressor)
-        return sums_shards(compressor, self.unit, step.size, compressor.density(self.unit, step))
+        density = cast(Largest, self.scheme.compressor).density(self.unit, step)
+        return step.size * density > DENSE_ABOVE
 
     def _average(self, bucket: Any, new: StepState, step: Step, finite: Any) -> tuple[int, Any]:
         x = self._corrected_input(bucket, new, finite)

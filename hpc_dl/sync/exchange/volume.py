@@ -1,7 +1,7 @@
 """The bytes that a rank sends in an exchange, calculated for any world size without running it."""
 
 from hpc_dl.compress import Codec, Compressor, Sparsifier, TensorCodec, Unit
-from hpc_dl.sync.exchange.gather import ENTRY_BYTES, sums_shards
+from hpc_dl.sync.exchange.gather import DENSE_ABOVE, ENTRY_BYTES
 
 
 def bytes_per_rank(compressor: Compressor, unit: Unit, size: int, resident: bool = False) -> float:
@@ -29,7 +29,7 @@ def bytes_per_rank(compressor: Compressor, unit: Unit, size: int, resident: bool
     if not isinstance(compressor, Sparsifier):
         return 2 * (size - 1) / size * payload
     density = payload / (ENTRY_BYTES * max(1, unit.size))
-    if not sums_shards(compressor, unit, size, density):
+    if size * density <= DENSE_ABOVE:
         return (size - 1) * payload
     summed = payload if compressor.fixed else min(size * payload, ENTRY_BYTES * unit.size)
     return (size - 1) * (payload / size + max(ENTRY_BYTES, summed / size))

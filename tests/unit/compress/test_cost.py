@@ -226,9 +226,9 @@ def test_a_step_takes_no_less_than_its_parts_and_no_more_than_all_of_them(
 
 def test_with_many_ranks_gathering_ends() -> None:
     """Entries of all ranks would be more than the gradient: they are summed in two phases."""
-    few = predicted("topk:ratio=0.01", network_of_link(4, 1e9, 0))
+    few = predicted("topk:ratio=0.01", network_of_link(8, 1e9, 0))
     many = predicted("topk:ratio=0.01", network_of_link(512, 1e9, 0))
-    assert few.sent == pytest.approx(3 * 8 * round(0.01 * UNIT.size), rel=0.02)
+    assert few.sent == pytest.approx(7 * 8 * round(0.01 * UNIT.size), rel=0.02)
     assert many.sent < 2 * 8 * round(0.01 * UNIT.size) + 2 * 512 * 8
     assert many.network < few.network
 

@@ -89,15 +89,15 @@ def compressor_of(given):
     return make(given).compressor if isinstance(given, str) else given
 
 
-@pytest.mark.parametrize("given", [ChunkedTopK(0.125), RowSigns(), "topk", "dgc"])
-def test_traffic_does_not_grow_with_the_ranks(given):
-    compressor, unit = compressor_of(given), unit_for(*[(768, 768), (768,), (3072, 768)] * 2)
+@pytest.mark.parametrize("compressor", [ChunkedTopK(0.125), RowSigns()])
+def test_traffic_does_not_grow_with_the_ranks(compressor):
+    unit = unit_for(*[(768, 768), (768,), (3072, 768)] * 2)
     for size in (*range(2, 17), 64, 100, 512, 4096):
         most = 2.4 if 6 <= size <= 512 else 3.01  # Four ranks gather three payloads and flags.
         assert bytes_per_rank(compressor, unit, size) <= most * compressor.payload_bytes(unit, size)
 
 
-@pytest.mark.parametrize("given", [CHUNKS, RowSigns(), "topk", "dgc:ratio=0.02"])
+@pytest.mark.parametrize("given", [CHUNKS, RowSigns(), "topk:ratio=0.1", "dgc:ratio=0.1"])
 @pytest.mark.parametrize("size", [4, 9])
 def test_the_calculated_bytes_are_sent_and_nothing_is_lost(given, size):
     scheme = scheme_of(compressor_of(given))
@@ -111,6 +111,14 @@ def test_the_calculated_bytes_are_sent_and_nothing_is_lost(given, size):
         assert 0.6 * calculated <= sent <= 1.02 * calculated
     else:
         assert sent == pytest.approx(calculated, abs=1)
+
+
+@pytest.mark.parametrize("spec", ["topk", "topk:ratio=0.01", "dgc", "demo"])
+def test_eight_ranks_apply_every_entry_that_a_sparsifier_selects(spec):
+    """A second selection would make existing jobs train much worse."""
+    unit = unit_for((128, 128))
+    traces = run_steps(make(spec), 8, noise(unit), range(1), unit)
+    assert not any(trace.saved[-1]["server"].any() for trace in traces)
 
 
 @pytest.mark.parametrize("flat", [False, True])

@@ -144,7 +144,7 @@ def test_results_and_state_differ_only_by_rounding(spec: str) -> None:
     assert_like_the_host(make(spec), 3, 1e-3)
 
 
-@pytest.mark.parametrize("spec", ["int8", "topk:ratio=0.001", "threshold:value=3"])
+@pytest.mark.parametrize("spec", ["int8", "topk", "threshold:value=3"])
 def test_many_ranks_are_summed_in_one_kernel(spec: str) -> None:
     # One level of int8, as a sum in another order may be rounded to the next.
     assert_like_the_host(make(spec), 9, 0.02 if spec == "int8" else 1e-5)

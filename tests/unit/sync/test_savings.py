@@ -64,7 +64,7 @@ def test_two_phases_of_a_tensor_codec_can_be_timed(name, size, resident):
 
 @pytest.mark.parametrize("size", [2, 4, 5, 8, 64, 512, 8192])
 def test_methods_that_hold_get_no_warning(size):
-    for name in ("bf16", "int8", "int4", "topk", "dgc", "powersgd", "sparseloco", "plugin"):
+    for name in ("bf16", "int8", "int4", "powersgd", "sparseloco", "plugin"):
         assert low_ratio_warning(SCHEMES[name].compressor, size, resident=True) is None
 
 
@@ -72,7 +72,7 @@ def test_methods_that_hold_get_no_warning(size):
     ("compressor", "shape", "better"),
     [
         (make("terngrad").compressor, (1024, 1024), "compression='int8'"),
-        (make("threshold").compressor, (1024, 1024), "compression='topk'"),
+        (make("threshold").compressor, (1024, 1024), "compression='int4'"),
         (ChunkedTopK(density=0.125), (64, 128), "strategy='diloco' and compression='int4'"),
     ],
 )
@@ -80,6 +80,12 @@ def test_the_warning_names_a_better_setting(compressor, shape, better):
     units = [Unit.single("w", shape)]
     assert f"Use {better}" in low_ratio_warning(compressor, 512, units)
     assert low_ratio_warning(compressor, 2, units) is None
+
+
+@pytest.mark.parametrize(("name", "last"), [("demo", 8), ("topk", 9), ("dgc", 499)])
+def test_sparsifiers_get_a_warning_while_over_four_ranks_gather(name, last):
+    sizes = (4, 5, last, last + 2, 8192)
+    assert [n for n in sizes if low_ratio_warning(SCHEMES[name].compressor, n)] == [5, last]
 
 
 def test_a_plugin_that_refuses_slices_is_predicted_to_gather():
