@@ -530,7 +530,7 @@ class _Distributed(SharedParamGroups):
         if buckets is not None:
             buckets.report_loss(float(loss))
 
-    def finish(self) -> Mapping[int, int]:
+    def finish(self, model: torch.nn.Module | None = None) -> Mapping[int, int]:
         """Do nothing with all-reduce; other strategies synchronize the replicas a last time."""
         return {}
 

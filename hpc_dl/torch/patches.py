@@ -8,7 +8,6 @@ docs/reference/versions.md lists the versions with which they are tested.
 import gc
 import sys
 import weakref
-from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -16,7 +15,6 @@ from functools import cache, partial, wraps
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import torch
-from torch.nn.modules.batchnorm import _NormBase
 
 from hpc_dl.core.arrays.gpus import gpu_module, has_streams
 from hpc_dl.core.dynamo import apply_rule, calls_user_code
@@ -319,22 +317,6 @@ def _observe_scalers(module: Any) -> None:
 def live_optimizers() -> list[torch.optim.Optimizer]:
     """Return all optimizers in this process; torch keeps no registry of them."""
     return [x for x in gc.get_objects() if issubclass(type(x), torch.optim.Optimizer)]
-
-
-def find_norm_layers(parameters: Iterable[torch.Tensor]) -> list[torch.nn.Module]:
-    """Return the batch and instance normalization layers of some weights, in their order.
-
-    An optimizer is not given its model, and a rank may finish without a forward pass.
-    """
-    kinds = [_NormBase]
-    for kind in kinds:
-        kinds += kind.__subclasses__()
-    layers = defaultdict(list)
-    for x in gc.get_referrers(*kinds):  # Every instance refers to its class.
-        if issubclass(type(x), _NormBase):
-            layers[id(vars(x).get("_parameters", {}).get("weight"))].append(x)
-    # Layers that share a weight have no order on which the ranks could agree.
-    return [layers[id(p)][0] for p in parameters if len(layers[id(p)]) == 1]
 
 
 @patch(

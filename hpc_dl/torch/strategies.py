@@ -54,7 +54,7 @@ from hpc_dl.torch.parameters import (
     using_rates,
     with_mixins,
 )
-from hpc_dl.torch.patches import find_norm_layers, is_read_by_scaler, keep_compiling, with_attribute
+from hpc_dl.torch.patches import is_read_by_scaler, keep_compiling, with_attribute
 from hpc_dl.torch.server_optimizer import ELEMENTWISE_OPTIMIZERS, Recipe, ShardOptimizer
 from hpc_dl.torch.sync.chunk_hooks import ChunkHooks, Gradients, can_hook
 from hpc_dl.torch.sync.patches import split_compiled_graphs
@@ -138,10 +138,7 @@ def wrap_with_strategy(
         strategy, compression, process_set, "torch", saves_global_state=False, layout=layout
     )
     wrapped._strategy_session.warn_of_worse_loss(kind)
-    if sharded_model is None:
-        layers = find_norm_layers(p for _, p in named)
-        wrapped._strategy_session.after_finish = partial(_average_statistics, layers)
-    else:
+    if sharded_model is not None:
         wrapped._strategy_session.after_finish = partial(_finish_sharded, sharded_model)
     wrapped._model = TorchModel(wrapped, kind, named, strategy.optimizer is not Place.WORKER)
     if loaded_before:
@@ -312,11 +309,15 @@ class _StrategyOptimizer(SharedParamGroups):
         """Take a step of the wrapped optimizer."""
         super().step()
 
-    def finish(self) -> Mapping[int, int]:
+    def finish(self, model: torch.nn.Module | None = None) -> Mapping[int, int]:
         """End a training period. Every rank must call it, after any number of steps.
 
         A rank that finishes early keeps communicating until all have finished. Afterwards all ranks
-        have the same weights and batch normalization statistics, and training may continue.
+        have the same weights, and training may continue.
+
+        Args:
+            model: Also average the batch normalization statistics of this model, which an optimizer
+                cannot see. Pass it on all ranks or on none.
 
         Returns:
             The ranks that were lost in this period, mapped to the steps that each had taken.
@@ -326,7 +327,14 @@ class _StrategyOptimizer(SharedParamGroups):
             self._follow_script()  # Other ranks may have trained with changed layers.
         else:
             self._hand_over_loaded_state()
-        return self._strategy_session.finish(self._model)
+        session = self._strategy_session
+        if model is None or session.after_finish is not None:  # A sharded worker knows its model.
+            return session.finish(self._model)
+        session.after_finish = partial(_average_statistics, model.modules())
+        try:
+            return session.finish(self._model)
+        finally:
+            session.after_finish = None
 
     def _follow_script(self) -> None:
         """Apply the state that the script has loaded, and the layers that it has changed."""

@@ -122,7 +122,7 @@ def elements(optimizer) -> int:
     return sum(x.numel() for x in tensors if isinstance(x, torch.Tensor) and x.ndim)
 
 
-@pytest.mark.promise("It can also use [ZeRO")
+@pytest.mark.promise("can also use [ZeRO")
 @pytest.mark.parametrize("shard", ["optimizer", "gradients"])
 @pytest.mark.parametrize("make", MAKERS)
 def test_trains_to_the_same_bits(make, shard, exchange, device):

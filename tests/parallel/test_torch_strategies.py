@@ -175,7 +175,7 @@ def test_finish_averages_the_batch_norm_statistics_of_ranks_that_trained(spec, i
         net(x * (1 + hvd.rank())).sin().mean().backward()
         optimizer.step()
     own = net[1].running_var.clone()
-    optimizer.finish()
+    optimizer.finish(net)
     trained = hvd.allgather(own[None])[len(idle) :]
     torch.testing.assert_close(net[1].running_var, trained.mean(0) if len(trained) else own)
     outputs = hvd.allgather(net.eval()(x).detach()[None])

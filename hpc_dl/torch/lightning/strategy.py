@@ -282,7 +282,7 @@ class _Strategy(_Base):
     def finish(self) -> None:
         """Give all ranks the same weights. Collective: every rank must call it."""
         for optimizer in self.optimizers:
-            optimizer.finish()
+            optimizer.finish(self.lightning_module)
 
     def on_validation_start(self) -> None:
         """Let all ranks validate the model that rank 0 saves."""
