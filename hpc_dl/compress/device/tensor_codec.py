@@ -17,6 +17,20 @@ SMALLEST_BATCH = 8
 ALIGNMENT = 16
 
 
+def is_immutable(codec: TensorCodec) -> bool:
+    """Return whether a codec is a frozen dataclass without a list, dict or the like.
+
+    Any other may keep state between calls. That state would mix up slices and means with whole
+    gradients, and a tensor that it kept from ``torch.vmap`` would be unusable.
+    """
+    try:
+        hash(tuple(vars(codec).values()))
+    except TypeError:
+        return False
+    options = getattr(codec, "__dataclass_params__", None)
+    return options is not None and bool(options.frozen)
+
+
 class TensorKernels:
     """The checked methods of a ``TensorCodec``.
 
@@ -33,7 +47,7 @@ class TensorKernels:
         self._codec, self._name = codec, type(codec).__name__
         # Subclasses are excluded, because they may encode differently.
         self._chunked = codec if type(codec) is ChunkedTopK else None
-        self._warn = warn
+        self._warn, self._is_immutable = warn, is_immutable(codec)
         self._unbatched: set[tuple[str, tuple[int, ...]]] = set()
         """The methods and shapes that ``torch.vmap`` has rejected."""
         if not 0 <= codec.error_decay <= 1:
@@ -89,7 +103,8 @@ class TensorKernels:
     ) -> torch.Tensor:
         """Apply a function to a copy of each tensor in a batch, with ``torch.vmap`` if possible."""
         reason = None
-        if len(batch) >= SMALLEST_BATCH and (method, shape) not in self._unbatched:
+        can_batch = self._is_immutable and (method, shape) not in self._unbatched
+        if can_batch and len(batch) >= SMALLEST_BATCH:
             try:
                 results: torch.Tensor = torch.vmap(function)(batch.clone())
                 return results

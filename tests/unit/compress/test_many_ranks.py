@@ -1,7 +1,7 @@
 """Torch codecs and sparsifiers on enough ranks for two phases: bytes, operators and state."""
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import ClassVar
 
@@ -204,6 +204,25 @@ def test_a_plugin_that_rejects_slices_gets_whole_parameters_and_a_warning(caplog
     unit, scheme = unit_for((64, 64)), scheme_of(Square())
     assert_nothing_lost(scheme, Claims(), run_steps(scheme, 8, noise(unit), range(2), unit), unit)
     assert caplog.text.count("Square fails on a slice") == 1
+
+
+@pytest.mark.parametrize("size", [2, 8])
+def test_a_plugin_with_state_encodes_each_whole_gradient_once(size):
+    @dataclass(frozen=True)
+    class Recording(RowSigns):
+        seen: list = field(default_factory=list, compare=False)
+
+        def encode(self, x):
+            self.seen.append(x.clone())
+            return super().encode(x)
+
+    def main(comm):
+        codec, unit = Recording(), unit_for(*[(16, 32)] * 8)
+        x = noise(unit)(comm.rank, 0)
+        make_exchange(comm, unit, scheme_of(codec)).run(x.copy(), 0)
+        np.testing.assert_array_equal(torch.stack(codec.seen), [s.of(x) for s in unit.segments])
+
+    run_threads(size, main)
 
 
 # --- state ----------------------------------------------------------------------------
