@@ -8,7 +8,7 @@ import numpy as np
 
 from hpc_dl.comm import Communicator
 from hpc_dl.comm.streams import is_resident
-from hpc_dl.compress import Compressor, Segment, Unit, make
+from hpc_dl.compress import Compressor, Segment, TensorCodec, Unit, make
 from hpc_dl.sync.bucket_compression import compression_unit
 from hpc_dl.sync.exchange.volume import bytes_per_rank
 from hpc_dl.sync.reducer import Reducer
@@ -89,6 +89,11 @@ def low_ratio_warning(
         if better > 1.1 * ratio:  # A smaller gain is not worth a change.
             remedy = f"Use {strategy}compression={name!r}{condition}, which reaches {better:.1f}"
             break
+    if isinstance(compressor, TensorCodec):
+        from hpc_dl.compress.device.tensor_codec import is_immutable  # loads torch
+
+        if not is_immutable(compressor):
+            remedy += ". Or make the codec a frozen dataclass without state, to allow two phases"
     megabytes = 4e-6 * sum(unit.size for unit in units)
     return (
         f"{subject} reaches a compression ratio of {ratio:.1f} instead of {nominal:.1f} on {size} "

@@ -89,6 +89,13 @@ class TensorCodecExchange(ShardedExchange):
         if not self._two_phases:
             self._make_shards(summed=False)
             return
+        if type(self._codec) is not ChunkedTopK:
+            warn_once(
+                rank,
+                f"on {self.comm.size} ranks, {type(self._codec).__name__} also encodes the mean of "
+                "the gradients. A codec that drops entries can then train much worse, especially "
+                "without error feedback; compare the loss with that on four ranks",
+            )
         self._set_shards(list(pairwise(layout.value_bounds)))
         self._shard = _MessageCodec(kernels, layout.runs_of(rank), self._hi - self._lo)
         self._own_bytes = slice(*layout.byte_bounds[rank : rank + 2])

@@ -161,7 +161,7 @@ def operators_of_a_round(codec, size):
 
 
 @pytest.mark.parametrize("codec", [ChunkedTopK(0.125), RowSigns()], ids=lambda codec: codec.name)
-def test_291_tensors_on_64_ranks_take_under_1000_operators(codec):
+def test_a_bucket_of_291_tensors_on_64_ranks_take_under_1000_operators(codec):
     assert operators_of_a_round(codec, 64) < 1000
 
 
@@ -189,10 +189,20 @@ def test_a_plugin_that_vmap_rejects_gives_the_same_result_and_a_warning(caplog):
     warn_once.cache_clear()
     unit = unit_for((128, 33))
     batched = run_steps(scheme_of(RowSigns()), 8, noise(unit), range(2), unit)
-    assert not caplog.text
+    assert "vmap" not in caplog.text
     looped = run_steps(scheme_of(Branching()), 8, noise(unit), range(2), unit)
     np.testing.assert_allclose(looped[0].outs, batched[0].outs, 1e-5)
     assert caplog.text.count("Branching.encode runs once for each payload") == 1
+
+
+def test_a_plugin_is_warned_once_that_it_encodes_twice(caplog):
+    warn_once.cache_clear()
+    for codec, size in ((RowSigns(), 4), (CHUNKS, 8), (RowSigns(), 8), (RowSigns(), 8)):
+        comm = Unconnected(size)
+        comm.rank = 0
+        make_exchange(comm, UNIT, scheme_of(codec), device=torch.device("cpu"))
+    (message,) = caplog.messages
+    assert "on 8 ranks, RowSigns also encodes the mean" in message
 
 
 def test_a_plugin_that_rejects_slices_gets_whole_parameters_and_a_warning(caplog):

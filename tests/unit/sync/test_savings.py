@@ -88,6 +88,14 @@ def test_sparsifiers_get_a_warning_while_over_four_ranks_gather(name, last):
     assert [n for n in sizes if low_ratio_warning(SCHEMES[name].compressor, n)] == [5, last]
 
 
+def test_the_warning_explains_why_a_plugin_with_state_gathers():
+    class Stateful(RowSigns):
+        def __init__(self):
+            self.scales = {}
+
+    assert "without state" in low_ratio_warning(Stateful(), 8)
+
+
 def test_a_plugin_that_refuses_slices_is_predicted_to_gather():
     class Whole(RowSigns):
         def payload_size(self, shape):
