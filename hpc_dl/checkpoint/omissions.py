@@ -14,6 +14,7 @@ from hpc_dl.checkpoint.untracked import has_scheduler, untracked_optimizers, unt
 from hpc_dl.core.omissions import warn_of_omission
 from hpc_dl.core.samplers import Sampler, SamplerUse, live_samplers
 from hpc_dl.core.text import shortened
+from hpc_dl.health.instrumentation import observed
 from hpc_dl.world import Group
 
 #: Options that choose an optimizer's kernels, and often follow the device.
@@ -39,6 +40,7 @@ class OmissionChecks:
         self._group, self._settings = group, settings
         # Values are replaced and never modified, because a background save may be reading them.
         settings.update(optimizers={}, batches={}, rates={})
+        observed.optimizers.clear()  # Those of an earlier stage matter only if they step again.
         self.awaits_step = True
         """Whether no step has followed the start or the last restore."""
         self._resumes = False

@@ -41,8 +41,7 @@ def untracked_optimizers(tracked: TrackedObjects, state: Any, resumes: bool) -> 
     names = {id(p): name for name, p in reversed(list(tracked.named_parameters()))}
     wrapped = [optimizer for optimizer, _ in pairs]
     stepped = [reference() for reference in observed.optimizers.copy().values()]
-    # Plain SGD has no state to lose.
-    with_state = [x for x in wrapped + stepped if any(getattr(x, "state", {}).values())]
+    with_state = [x for x in wrapped + stepped if _has_state(x)]
     for optimizer in (wrapped if saved else []) + with_state:
         trained = [id(p) for p in _parameters_of(optimizer) if p.requires_grad]
         missing = [key for key in trained if key in names and key not in covered]
@@ -54,6 +53,12 @@ def untracked_optimizers(tracked: TrackedObjects, state: Any, resumes: bool) -> 
                 "checkpoint.track(optimizer=optimizer) before restore(), with one name for each "
                 "optimizer. If it is wrapped, pass the result of DistributedOptimizer"
             )
+
+
+def _has_state(optimizer: Any) -> bool:
+    """Return whether an optimizer has state to lose, which plain SGD does not."""
+    entries = (getattr(optimizer, "state", None) or {}).values()
+    return any(not isinstance(entry, dict) or len(entry) > 0 for entry in entries)
 
 
 def has_scheduler(optimizer: Any) -> bool:

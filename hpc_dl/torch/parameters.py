@@ -3,6 +3,7 @@
 import logging
 import sys
 import weakref
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, MutableMapping, Sequence
 from contextlib import contextmanager
 from functools import partial
@@ -340,8 +341,13 @@ class DuplicateWorkCheck:
     def __init__(self) -> None:
         self.is_observing = False
         """Whether `after_step` must follow the next step, whatever its number after a join."""
-        self._gradients: list[int] = []
-        self._generators: list[int] = []
+        # Bounded, because any number of backward passes may precede the next step.
+        self._folded = deque[torch.Tensor](maxlen=4096)
+        self._compares_gradients = False
+        self._generators: int | None = None
+        """The hash of the generators after the last step, until the next backward pass."""
+        self._draws: list[int] = []
+        """The hash of the generators in each observed step whose forward pass has changed them."""
         self._epochs = set[int]()
 
     def after_step(self, step: int, group: Group, reduction: _Observable, are_local: bool) -> None:
@@ -352,28 +358,35 @@ class DuplicateWorkCheck:
         """
         if self.is_observing:
             reduction.observers.remove(self._observe)
-        self.is_observing = are_local and step == self.STEPS[-2]
+        if step == self.STEPS[0]:  # An elastic job counts again after it has admitted ranks.
+            self._draws, self._epochs = [], set()
+        epochs = _epochs_of_samplers(group.comm.size)
+        self._epochs.update(epochs[:1])
+        self.is_observing = step in self.STEPS[:-1]
         if self.is_observing:
-            self._gradients = []
             reduction.observers.append(self._observe)
-        # Without a sampler, the ranks may draw one global batch on purpose, and each take a slice.
-        if epochs := _epochs_of_samplers(group.comm.size):
-            self._generators.append(_hash_generators())
-            self._epochs.add(epochs[0])
-        if step == self.STEPS[-1] and group.none_joined():
+            # A sampler gives each rank its own data, so equal gradients are intended. Without one,
+            # the ranks may draw one global batch on purpose, and each take a slice.
+            self._compares_gradients = are_local and not epochs and step == self.STEPS[-2]
+            self._generators = _hash_generators() if epochs else None
+        elif step == self.STEPS[-1] and group.none_joined():
             self._compare(group.comm)
+        self._folded.clear()
 
     def _observe(self, gradients: list[torch.Tensor]) -> None:
-        for gradient in gradients:
-            values = gradient.detach().cpu()
-            if values.any() and values.isfinite().all():  # Zeros and NaN say nothing of the data.
-                self._gradients.append(_hash_tensor(values))
+        # Numbers that the optimizer draws, as in SGLD, must be equal and so do not count.
+        before, self._generators = self._generators, None
+        if before is not None and (now := _hash_generators()) != before:
+            self._draws.append(now)
+        if self._compares_gradients:
+            self._folded.extend(map(_fold, gradients))
 
     def _compare(self, comm: Communicator) -> None:
-        gradients, self._gradients = self._gradients, []
-        states, self._generators = self._generators, []
-        row = np.array([sum(gradients) % 2**63, sum(states) % 2**63], np.int64)
-        gradients_differ, states_differ = differs_across_ranks(comm, row)
+        folded = [x.cpu() for x in self._folded]
+        # Zeros and NaN say nothing of the data.
+        gradients = [_hash_tensor(x) for x in folded if x.any() and x.isfinite().all()]
+        row = np.array([sum(gradients) % 2**63, sum(self._draws) % 2**63], np.int64)
+        gradients_differ, draws_differ = differs_across_ranks(comm, row)
         seed = "call torch.manual_seed(seed + hvd.rank()) after building the dataset and the model"
         if gradients and not gradients_differ:
             message = (
@@ -382,7 +395,7 @@ class DuplicateWorkCheck:
                 f"{seed}, and seed NumPy and any environment likewise"
             )
         # A loader draws a seed in each epoch, so noise must change the state more often.
-        elif len(set(states)) >= len(self.STEPS) > len(self._epochs) and not states_differ:
+        elif len(self._draws) == len(self.STEPS) - 1 >= len(self._epochs) and not draws_differ:
             message = (
                 "all ranks draw the same random numbers in each step, so they apply the same "
                 f"dropout masks, noise or augmentations. To give each its own, {seed}. Use a "
@@ -405,10 +418,16 @@ def _epochs_of_samplers(size: int) -> list[int]:
 
 def _hash_generators() -> int:
     """Hash the states of torch's default generators. This does not wait for the device."""
-    states = [torch.get_rng_state()]
-    if torch.cuda.is_initialized():
-        states.append(torch.cuda.get_rng_state())
-    return _hash_tensor(torch.cat(states))
+    # The sum depends neither on which GPU this rank uses, nor on the thread's current device.
+    generators = (torch.default_generator, *torch.cuda.default_generators)
+    return sum(_hash_tensor(generator.get_state()) for generator in generators)
+
+
+def _fold(gradient: torch.Tensor, width: int = 251) -> torch.Tensor:
+    """Sum a gradient into a few numbers on its device, so that backward need not wait for it."""
+    flat = gradient.detach().reshape(-1)
+    rows = len(flat) // width
+    return torch.cat([flat[: rows * width].view(rows, width).sum(0), flat[rows * width :]])
 
 
 def _hash_tensor(x: torch.Tensor) -> int:

@@ -355,6 +355,8 @@ class Session:
         if self._chance is None or (divergence := self._chance.result()) is None:
             return
         assert self._monitor is not None
+        # The last steps stay unsaved on purpose.
+        logging.getLogger("hpc_dl.omissions").setLevel(logging.ERROR)
         self._close_checkpointer()  # First, because it unmarks a run whose parameters are finite.
         self._monitor.report(divergence)
         job_group().comm.barrier()

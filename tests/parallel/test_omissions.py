@@ -91,6 +91,23 @@ def test_another_object_may_save_it(script, expect, name):
     expect("")
 
 
+def test_an_optimizer_may_keep_bare_tensors_as_its_state(script, expect):
+    run = script(SGD)
+    run.optimizer.state["history"] = torch.ones(3)
+    run.run(2)
+    expect("")
+
+
+def test_the_optimizer_of_an_earlier_stage_needs_no_tracking(script, expect):
+    watch_steps()
+    run, encoder = script(), torch.nn.Linear(4, 4)
+    earlier = AdamW(encoder.parameters())
+    encoder(DATA).sum().backward()
+    earlier.step()
+    run.run(2, encoder=encoder)
+    expect("")
+
+
 def test_objects_without_state_to_lose_need_no_tracking(script, expect):
     validation = ShardedSampler(32, hvd.rank(), hvd.size(), 4)
     batches = validation.count(validation.batches)
@@ -164,10 +181,10 @@ def test_uneven_steps_are_named_before_they_fail(script, expect, remainder, word
     expect(words)
 
 
-def train_on(batches, device, dtype=torch.float32, **options):
+def train_on(batches, device, dtype=torch.float32, kind=SGD, **options):
     model = torch.nn.Linear(4, 2).to(device, dtype)
     hvd.broadcast_parameters(model.state_dict())
-    optimizer = hvd.DistributedOptimizer(SGD(model.parameters(), 0.01), **options)
+    optimizer = hvd.DistributedOptimizer(kind(model.parameters(), 0.01), **options)
     for x in batches:
         optimizer.zero_grad()
         model(x.to(device, dtype)).square().mean().backward()
@@ -204,11 +221,71 @@ def test_ranks_with_the_same_noise_are_named(expect, device, noise, own_seed, sa
     expect(words)
 
 
-def test_a_rank_may_join_while_its_gradients_are_observed(expect):
-    optimizer = train_on([DATA] * (9 + 2 * hvd.rank()), "cpu")
+def test_an_optimizer_may_draw_the_same_noise_on_all_ranks(expect, device):
+    class Langevin(SGD):
+        def step(self, closure=None):
+            super().step(closure)
+            for p in self.param_groups[0]["params"]:
+                p.data += 0.01 * torch.randn(p.shape).to(device)
+
+    torch.manual_seed(0)
+    sampler = ShardedSampler(64, hvd.rank(), hvd.size(), 2)
+    train_on((DATA[batch] for batch in sampler.count(sampler.batches)), device, kind=Langevin)
+    expect("")
+
+
+def test_a_head_may_train_on_the_gathered_batch(expect, device):
+    sampler = ShardedSampler(64, hvd.rank(), hvd.size(), 2)
+    train_on((hvd.allgather(DATA[batch]) for batch in sampler.count(sampler.batches)), device)
+    expect("")
+
+
+@pytest.mark.parametrize("shard", [None, "gradients"])
+def test_observed_gradients_stay_on_the_device(expect, device, counted, shard):
+    model = torch.nn.Linear(4, 1000).to(device)
+    hvd.broadcast_parameters(model.state_dict())
+    optimizer = hvd.DistributedOptimizer(SGD(model.parameters(), 0.01), shard=shard)
+    x, waits = DATA.to(device), []
+    for _ in range(10):
+        optimizer.zero_grad()
+        with counted() as counts:
+            model(x).square().mean().backward()
+        waits.append(counts.syncs)
+        optimizer.step()
+    assert max(waits[8:]) <= max(waits[3:8])
+    expect("identical gradients")
+
+
+@pytest.mark.parametrize("steps", [7, 8, 9, 10])
+def test_a_rank_may_join_while_its_gradients_are_observed(expect, steps):
+    optimizer = train_on([DATA + hvd.rank()] * (11 if hvd.rank() else steps), "cpu")
     hvd.join()
     optimizer.step()
     assert not optimizer._synchronizer.reduction.observers
+    expect("")
+
+
+def test_steps_may_be_skipped_and_parameters_added_while_gradients_are_observed(expect):
+    torch.manual_seed(0)
+    model, scaler = torch.nn.Linear(4, 2), torch.amp.GradScaler("cpu")
+    optimizer = hvd.DistributedOptimizer(SGD([model.weight], 0.01))
+    for step in range(14):
+        model.zero_grad()
+        if step == 11:
+            optimizer.add_param_group({"params": [model.bias]})
+        overflow = torch.inf if step in (9, 10) and hvd.rank() else 1
+        scaler.scale(model(DATA[hvd.rank()]).sum() * overflow).backward()
+        scaler.step(optimizer)
+        scaler.update()
+    assert scaler.get_scale() == 2**14
+    assert not optimizer._synchronizer.reduction.observers
+    expect("")
+
+
+def test_the_ranks_outside_a_process_set_take_no_part(expect):
+    alone = hvd.add_process_set([0])
+    train_on([DATA] * (11 if alone.included() else 0), "cpu", process_set=alone)
+    hvd.remove_process_set(alone)
     expect("")
 
 
