@@ -71,6 +71,20 @@ def pytest_runtest_teardown() -> None:
         edits.continuation = edits.Continuation()
 
 
+@pytest.fixture(scope="module", autouse=True)
+def _no_omissions(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Fail if an example, a script of the manual or a bundled job is warned of an omission."""
+    patterns = ("examples/test_examples_*", "examples/test_docs.py", "integration/jobs/*")
+    if not any(map(request.path.match, patterns)):
+        yield
+        return
+    file = request.getfixturevalue("tmp_path_factory").mktemp("omissions") / "warnings"
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("HPC_DL_TEST_OMISSIONS", str(file))  # See simulator/startup/sitecustomize.py.
+        yield
+    assert not file.exists(), file.read_text()
+
+
 @pytest.fixture(scope="session")
 def device(pytestconfig: pytest.Config) -> Any:
     """Return this rank's accelerator in a session with ``device=``, otherwise the CPU.

@@ -1,5 +1,6 @@
 """With ``HPC_DL_TEST_DEVICE=sim``, importing torch also installs the simulated accelerator.
 
+With ``HPC_DL_TEST_OMISSIONS=FILE``, warnings about omissions are also appended to that file.
 Python runs this file at its start if the directory is on ``PYTHONPATH``.
 """
 
@@ -52,3 +53,13 @@ class SimulatorFinder(MetaPathFinder):
 
 if os.environ.get("HPC_DL_TEST_DEVICE") == "sim":
     sys.meta_path.insert(0, SimulatorFinder())
+
+if omissions := os.environ.get("HPC_DL_TEST_OMISSIONS"):
+    import logging
+
+    def _record(record: logging.LogRecord) -> bool:
+        with open(omissions, "a") as file:
+            print(*sys.argv, f"(in {os.getcwd()}):", record.getMessage(), file=file)
+        return True
+
+    logging.getLogger("hpc_dl.omissions").addFilter(_record)
