@@ -4,13 +4,14 @@ hpc-dl launch -n 2 examples/scripts/train_accelerate.py
 """
 
 import torch
-from accelerate import Accelerator
+from accelerate import Accelerator, DataLoaderConfiguration
 from torch.utils.data import DataLoader, TensorDataset
 
 import hpc_dl.torch as hvd
 from hpc_dl.checkpoint import Checkpointer
 
-accelerator = Accelerator()
+# With this sampler, a resumed epoch keeps its order.
+accelerator = Accelerator(dataloader_config=DataLoaderConfiguration(use_seedable_sampler=True))
 torch.manual_seed(0)
 model = torch.nn.Linear(16, 1)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
