@@ -28,7 +28,8 @@ def leaves(state: object, path: str = "") -> Iterator[tuple[str, object]]:
     if _BOOKKEEPING.fullmatch(path):
         return
     if type(state) is list and "/fit/callbacks/" in path:
-        state = dict(state)  # The attributes of a Keras callback are saved as pairs.
+        # A Keras callback's attributes are saved as (name, (kind, content)).
+        state = {name: x[1] if np.isscalar(x[1]) else x for name, x in state}
     if type(state) is list and len(state) <= _LONGEST_LIST and not all(map(np.isscalar, state)):
         state = dict(enumerate(state))
     if isinstance(state, Mapping):

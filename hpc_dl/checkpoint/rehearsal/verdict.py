@@ -27,6 +27,9 @@ _KERAS_STATE = """\
 Keep whatever one step leaves for the next in the model's weights or a callback's attributes.
 Seed the data, validate on the same batches in every epoch, and replace tf.random by:
     self.seeds = keras.random.SeedGenerator(hvd.rank())  # pass seed=self.seeds to keras.random"""
+_TENSORFLOW_THREADS = """\
+TensorFlow's threads may change the rounding, also on CPUs. To rule that out, rehearse with:
+    TF_NUM_INTEROP_THREADS=1"""
 _LIGHTNING_STATE = """\
 Keep whatever one step leaves for the next in a buffer, or in a callback with a state_dict():
     self.register_buffer("count", torch.zeros(()))
@@ -101,6 +104,7 @@ def judge(first: list[Record], saved: int, resume: Callable[[], list[Record]]) -
                 "On GPUs, it may be nondeterministic kernels: rehearse with CUDA_VISIBLE_DEVICES= "
                 "or torch.use_deterministic_algorithms(True).",
             ]
+            doubts += [_TENSORFLOW_THREADS] if advice is _KERAS_STATE else []
     last = expected[0][-1].number
     if len(actual[0]) != len(expected[0]) and is_reproducible:
         ending = "goes on" if second[0].was_stopped else f"ends after step {actual[0][-1].number}"
@@ -278,7 +282,7 @@ def _likely_cause(expected: Step, actual: Step) -> str:
     if any(path.startswith(_GENERATORS) for path in changed):
         return (
             "Likely cause: the resumed script draws other random numbers, because it seeds or "
-            "draws after the restore, or because a loader starts its epoch over."
+            "draws after the restore, starts a loader's epoch over, or samples from a lost buffer."
         )
     if all("/fit/callbacks/" in path for path in changed):
         return "Likely cause: validation reads other batches, or a callback loses its state."

@@ -99,6 +99,7 @@ def test_the_attributes_of_keras_callbacks_are_compared_by_name():
     callbacks = {"EarlyStopping": [("wait", ("value", 1)), ("best", ("value", 0.5))]}
     paths = dict(leaves({"model": {"fit": {"callbacks": callbacks}}}))
     assert list(paths) == [f"model/fit/callbacks/EarlyStopping/{x}" for x in ("wait", "best")]
+    assert list(paths.values()) == [1, 0.5]
 
 
 @pytest.mark.parametrize(("digest", "code"), [("#same", 0), ("#other", 1)])
