@@ -20,6 +20,8 @@ _SAMPLES = 4
 _BOOKKEEPING = re.compile(
     r".*/fit/(?!callbacks$)[^/]*|of rank/trainer/(loaders|metrics)"
     r"|trainer/(attributes|lightning/(loops|hyper_parameters|callbacks/(ModelCheckpoint|Timer).*))"
+    # The bundled jobs derive these from Keras' running means, which round differently on resuming.
+    r"|run/losses|of rank/sums"
 )
 
 
