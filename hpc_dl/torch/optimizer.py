@@ -320,8 +320,11 @@ class _Distributed(SharedParamGroups):
         """Finish reducing the gradients, so that they can be clipped or inspected."""
         synchronizer = self._synchronizer
         is_reduced = synchronizer.synchronized and not synchronizer.has_gradients()
-        # Sharded gradients cannot be reduced again, unless the model has cleared them.
-        is_final = is_reduced and synchronizer.sharded is not None
+        # Sharded gradients cannot be reduced again, unless the model has cleared them. Nor does
+        # a script ask for a second reduction if it cannot know of the first.
+        is_final = is_reduced and (
+            synchronizer.sharded is not None or synchronizer.synchronized_for_clipping
+        )
         if is_final and any(p.grad is not None for _, p in synchronizer.named):
             return
         self._synchronize(in_step=False)
@@ -333,7 +336,7 @@ class _Distributed(SharedParamGroups):
             process_set = synchronizer.options.process_set
             super().load_state_dict(broadcast_state_dict(self, 0, process_set))
             synchronizer.states_differ = False
-        synchronizer.synchronized = True
+        synchronizer.synchronized, synchronizer.synchronized_for_clipping = True, False
 
     @contextmanager
     def skip_synchronize(self) -> Iterator[None]:

@@ -15,6 +15,7 @@ import hpc_dl.torch as hvd
 from hpc_dl.comm.base import warn_once
 from hpc_dl.compress import only
 from hpc_dl.errors import HpcDlError, MismatchError, UnsupportedError
+from hpc_dl.torch.sync.synchronizer import TRIAL_STEPS
 
 pytestmark = [
     pytest.mark.ranks(2),
@@ -218,15 +219,65 @@ def test_random_loops_are_right_or_refused_by_name(options, passes):
     assert [x for x in refusals if not re.search("op=Sum|shard=", x)] == []
 
 
-def test_a_scaler_unscales_the_gradients_of_losses_that_share_no_parameter():
-    def loop(run):
-        scaler = torch.amp.GradScaler("cpu")
-        run.clear(run.a)
-        for layer in run.a:
-            scaler.scale(run.loss(layer)).backward()
-        scaler.step(run.optimizers[run.a])
+def critics_alone(run):
+    """Return whether gradients were handed to their buckets before the step."""
+    run.clear(run.b)
+    for layer in run.b:
+        run.loss(layer).backward()
+    has_begun = not run.is_control and run.optimizers[run.b]._synchronizer.reduction.has_begun
+    run.step(run.b)
+    return has_begun
 
-    assert_like_one_process(loop)
+
+def test_losses_that_share_no_parameter_are_sent_during_backward(device):
+    def loop(run):
+        overlaps = [critics_alone(run) for _ in range(TRIAL_STEPS + 2)]
+        assert run.is_control or all(overlaps[TRIAL_STEPS:])
+
+    assert_like_one_process(loop, device=device, iterations=1)
+
+
+@pytest.mark.parametrize("clear", ["optimizer", "model in place"])
+def test_a_delayed_actor_may_pass_through_twin_critics(clear):
+    def loop(run):
+        for _ in range(3):
+            critics_alone(run)
+        run.loss(run.b).backward()
+
+    assert_like_one_process(loop, clear, iterations=5)
+
+
+def test_an_actor_that_starts_late_needs_one_bucket():
+    def loop(run):
+        for _ in range(TRIAL_STEPS):
+            critics_alone(run)
+        twin_critics(run)
+
+    assert_like_one_process(loop, iterations=1, groups=1)
+    with pytest.raises(HpcDlError, match="groups=1"):
+        loop(run := Run(False))
+    run.optimizers[run.b]._synchronizer.abandon()
+
+
+@pytest.mark.parametrize("options", [{}, {"op": hvd.Sum}, {"backward_passes_per_step": 2}])
+@pytest.mark.parametrize("synchronizes", [False, True])
+def test_a_scaler_sees_the_overflow_of_a_gradient_that_backward_left_local(options, synchronizes):
+    def loop(run):
+        scaler, optimizer = torch.amp.GradScaler("cpu"), run.optimizers[run.a]
+        for step in range(TRIAL_STEPS + 6):
+            run.clear(run.a)
+            for number, layer in enumerate(run.a):
+                overflows = number and step % 7 == 0 and (run.is_control or hvd.rank() == 1)
+                scaler.scale(run.loss(layer) * (torch.inf if overflows else 1)).backward()
+            if step % 2:
+                scaler.unscale_(optimizer)
+                if synchronizes and not run.is_control:
+                    optimizer.synchronize()
+                clip_grad_norm_(run.a.parameters(), 0.5)
+            scaler.step(optimizer)
+            scaler.update()
+
+    assert_like_one_process(loop, "model", iterations=1, **options)
 
 
 @pytest.mark.parametrize("sparse", [False, True])

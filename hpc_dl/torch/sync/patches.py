@@ -1,5 +1,6 @@
-"""The patch of Dynamo that lets a compiled model overlap its backward pass with communication.
+"""The patches of Dynamo and ``GradScaler`` that the reduction of gradients needs.
 
+The patch of Dynamo lets a compiled model overlap its backward pass with communication.
 DDP announces itself to Dynamo while its ``forward`` runs. An optimizer never sees the forward pass,
 so the patch looks at each graph that Dynamo hands to a backend, and has it split if it takes that
 optimizer's parameters. All other graphs are compiled as without it.
@@ -117,3 +118,24 @@ def _warn_once(error: BaseException) -> None:
             "warning, set torch._dynamo.config.optimize_ddp = False",
             stacklevel=1,
         )
+
+
+@patch(
+    "torch.amp.grad_scaler",
+    replaces=["GradScaler._unscale_grads_"],
+    feature="a GradScaler without optimizer.synchronize() in steps with several backward passes",
+)
+def reduce_before_unscaling(module: ModuleType) -> None:
+    """Show scalers only reduced gradients, or an overflow would skip the step of one rank alone.
+
+    ``unscale_`` calls no method of the optimizer, and leaves the gradients' versions unchanged.
+    """
+    unscale = module.GradScaler._unscale_grads_
+
+    @wraps(unscale)
+    def unscale_reduced(self: Any, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
+        if (synchronizer := getattr(optimizer, "_synchronizer", None)) is not None:
+            synchronizer.synchronize_for_scaler()
+        return unscale(self, optimizer, *args, **kwargs)
+
+    module.GradScaler._unscale_grads_ = unscale_reduced

@@ -12,6 +12,10 @@ A further pass through only other parameters need not happen on all ranks, so it
 are reduced in ``step()``. From the next step on, ``step()`` reduces all gradients, and changing
 them earlier is an error. A step with fewer passes than ``backward_passes_per_step`` is also reduced
 in ``step()``; changing its local gradients first only warns, because scaling them is correct.
+In both cases a ``GradScaler`` finishes the reduction first, so all ranks see the same overflows.
+
+Between such passes, a bucket in flight can be neither added to nor discarded. Actor-critic loops do
+both, so the gradients are held back until ``TRIAL_STEPS`` steps have done neither.
 
 With ``shard="gradients"`` and several passes per step, every call of ``backward()`` is reduced.
 
@@ -78,7 +82,7 @@ from hpc_dl.torch.parameters import DuplicateWorkCheck, NamedParameters, count_m
 from hpc_dl.torch.patches import stream_probe
 from hpc_dl.torch.sync.buckets import BucketOptions, BucketReduction
 from hpc_dl.torch.sync.device_clock import DeviceClock
-from hpc_dl.torch.sync.patches import split_compiled_graphs
+from hpc_dl.torch.sync.patches import reduce_before_unscaling, split_compiled_graphs
 from hpc_dl.torch.sync.reduction import GradientObserver, GradientReduction, UnfusedReduction
 from hpc_dl.torch.sync.sample_weights import SampleWeights
 from hpc_dl.world import current
@@ -87,6 +91,10 @@ if TYPE_CHECKING:
     from hpc_dl.torch.sync.adasum import AdasumReduction
     from hpc_dl.torch.zero.parameters import ShardedParameters
 
+#: Enough steps to see a loss that is not computed in each, such as that of TD3's actor.
+TRIAL_STEPS = 10
+
+_HOLD = "To send nothing before step(), pass groups=1 to DistributedOptimizer"
 _SHARED = (
     "Another optimizer has some of this one's parameters. If only that one trains now, delete this "
     "one, or freeze the parameters that it alone has"
@@ -206,7 +214,7 @@ class GradientSynchronizer:
         self.synchronized = False
         """Whether the script has called ``synchronize()`` in this step."""
         self.synchronized_for_clipping = False
-        """Whether it was a pipeline that called ``synchronize()``, which the script cannot know."""
+        """Whether a pipeline or a scaler called ``synchronize()``, which the script cannot know."""
         self.states_differ = False
         """Whether the ranks have loaded different optimizer states."""
         self._adasum: AdasumReduction | None = None
@@ -264,6 +272,12 @@ class GradientSynchronizer:
         """Whether any step has reduced its gradients more than once."""
         self._reduces_late = False
         """Whether a step takes several calls of ``backward()``, so that ``step`` reduces."""
+        self._revises_gradients = False
+        """Whether the script has ever added to or discarded gradients that were held back."""
+        self._overlaps_late = False
+        """Whether buckets are sent during backward even though ``_reduces_late`` is set."""
+        self._is_unscaling = False
+        """Whether a ``GradScaler`` is waiting for the reduction."""
         self._samples = SampleWeights(options.process_set)
         self.is_stepping = False
         """Whether the wrapped optimizer's ``step`` is running."""
@@ -467,7 +481,7 @@ class GradientSynchronizer:
             HpcDlError: A reduction is in progress.
         """
         if self._claimant() is None and self._reduction is not None:
-            self._check_not_reducing(self._reduction)
+            self._prepare_discard(self._reduction)
             self.begin_step()
             self.wait_for_weights()
             for _, p in self.named if self.sharded is not None else ():
@@ -564,7 +578,7 @@ class GradientSynchronizer:
             if count > self.passes:
                 if not self._holds_gradients:
                     self._refuse_overlapping_pass(p)
-                counts[p] = self.passes
+                counts[p], self._revises_gradients = self.passes, True
             elif late:
                 self._late.add(p)
                 if self.sharded is not None:
@@ -583,11 +597,21 @@ class GradientSynchronizer:
     @property
     def _holds_gradients(self) -> bool:
         """Whether nothing is sent before ``step``, so that any pass may add to any gradient."""
-        return self._reduces_late and self.sharded is None and self._microbatches == 1
+        return self._reduces_late and not self._overlaps_late and self._is_replicated
+
+    @property
+    def _is_replicated(self) -> bool:
+        """Whether neither ZeRO nor a pipeline manages the gradients."""
+        return self.sharded is None and self._microbatches == 1
 
     def _refuse_overlapping_pass(self, p: torch.Tensor) -> NoReturn:
         if (obstacle := self._obstacle()) is not None:
             self._refuse_repeat(obstacle)
+        if self._overlaps_late:
+            raise HpcDlError(
+                f"backward() has added to the gradient of {self._name(p)!r} while it was being "
+                f"reduced, which the first {TRIAL_STEPS} steps did not do. {_HOLD}"
+            )
         raise HpcDlError(
             f"the gradient of {self._name(p)!r} was computed {self._passes_done[p]} times, the "
             "last time while it was being reduced. If activation checkpointing has done this, pass "
@@ -615,6 +639,7 @@ class GradientSynchronizer:
                 if counts[p] == 1 and p.grad is not None:
                     p.grad = p.grad.clone()
         if lacks_passes:
+            self._watch_scalers()
             self._accumulated = _with_versions([p for p, count in counts.items() if count])
             return
         # Reentrant checkpoints call backward() within backward().
@@ -626,6 +651,7 @@ class GradientSynchronizer:
             if self._reduction is not None and not nested:
                 self._reduction.show_pending(complete)
             self._unreduced = _with_versions(complete)
+            self._watch_scalers()
             return
         self._unreduced.clear()
         try:
@@ -663,6 +689,8 @@ class GradientSynchronizer:
         begin = time.perf_counter()
         self._device_clock.end_backward(clock.since_last_step())
         self._incomplete = self._reduction.reduce(self._passes_done.keys(), bool(incomplete))
+        if self._incomplete:
+            self._watch_scalers()
         self._samples.correct(self._passes_done)
         self._device_clock.end_reduction()
         end_step(self._group, begin, self._device)
@@ -854,7 +882,7 @@ class GradientSynchronizer:
                 self._reduce()
                 missed = in_step and not was_suspended
             if (self._incomplete or self._late) and not self._reduces_late:
-                self._reduce_late(reduction, changed, missed)
+                self._reduce_late(reduction, changed or self._is_unscaling, missed)
             elif missed and self._script_changes_gradients and self._has_only_others_gradients():
                 # On a device, the other ranks do not wait to learn that this one is incomplete.
                 self._refuse_uneven_changes()
@@ -881,6 +909,23 @@ class GradientSynchronizer:
         elif optimizer is not None and (not self.synchronized or self.has_gradients()):
             optimizer.synchronize()
             self.synchronized_for_clipping = True
+
+    def _watch_scalers(self) -> None:
+        """Have scalers call ``synchronize_for_scaler``, since backward may leave work undone."""
+        if self._is_replicated:
+            reduce_before_unscaling.install()
+
+    def synchronize_for_scaler(self) -> None:
+        """Finish the reduction before a ``GradScaler`` unscales and checks the gradients."""
+        is_final = self._reduced is not None and not self._incomplete and not self._late
+        # A rank that has skipped backward takes part. Assigned gradients wait for `step`.
+        takes_part = self.has_gradients() or (self._has_reduced and not self.synchronized)
+        if takes_part and not is_final and self._is_replicated and self._claimant() is None:
+            self._is_unscaling = True
+            try:
+                self.synchronize_for_clipping()
+            finally:
+                self._is_unscaling = False
 
     def _check_unreduced(self) -> None:
         """Raise if a gradient was changed before it was reduced."""
@@ -935,6 +980,9 @@ class GradientSynchronizer:
         self.synchronized = self.synchronized_for_clipping = False
         if self._guard is not None:
             step, check = self._guard.after_step(), self._duplicate_work
+            if self._reduces_late and step >= TRIAL_STEPS and self._is_replicated:
+                can_overlap = self.buckets is not None and self.buckets.has_several_buckets
+                self._overlaps_late = can_overlap and not self._revises_gradients
             is_due = step in check.STEPS or check.is_observing
             if is_due and self.options.guard and self._reduction is not None:
                 # Another optimizer of these parameters may have averaged the gradients already.
@@ -949,18 +997,21 @@ class GradientSynchronizer:
         reduction = self.reduction
         if reduction is not None:
             self._hook_parameters()
-            self._check_not_reducing(reduction)
+            self._prepare_discard(reduction)
             self._warn_of_discarded()
             self.begin_step()
         self._claim()
         self.synchronized = False
 
-    def _check_not_reducing(self, reduction: GradientReduction) -> None:
+    def _prepare_discard(self, reduction: GradientReduction) -> None:
+        """Note that the step's gradients are discarded, and raise if some are in flight."""
+        self._revises_gradients |= bool(self._held)
         if self._reduced is None and reduction.has_begun:
             raise HpcDlError(
                 "zero_grad() was called between backward() and step(), while gradients are "
                 "being reduced; call step() or synchronize() first"
                 + ("" if self.sharded is None else ", or remove shard=")
+                + (f". {_HOLD}" if self._overlaps_late else "")
             )
 
     def abandon(self) -> None:
