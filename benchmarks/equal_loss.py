@@ -17,7 +17,12 @@ hpc_dl/testing/hosts.py). Bytes are those that a host's interface sends from wra
 to the end of ``finish()``, in packets of at most 1,500 bytes, with all headers, acknowledgments and
 control messages. Compressors are applied to all matrices, however small.
 
-``--method`` replaces the table's rows; it is a strategy, ``alone`` or ``compression=SPEC``.
+The ``small-text`` tasks are for up to 32 workers, which are threads of one process and need no root.
+Their transformer has 23,200 parameters, and their global batch 256 sequences. Bytes are the
+payloads that ``traffic()`` counts. The rows of ``ternary`` need ``pip install examples/plugin``.
+
+``--method`` replaces the table's rows; it is a strategy, ``alone``, ``compression=SPEC``, or a
+strategy and a compression, as in ``"diloco:every=4 compression=int4"``.
 ``--results`` names a file of JSON lines that keeps every finished run, so that a later invocation
 trains only the missing ones. Delete it when the code changes.
 
@@ -30,6 +35,7 @@ the slow link, and multiplied by the steps that the method needs.
 import argparse
 import json
 import math
+import os
 import statistics
 import subprocess
 import sys
@@ -44,6 +50,10 @@ from hpc_dl.launch.driver.request import Request, launch
 from hpc_dl.testing.hosts import Hosts
 
 TRAINING = Path(__file__).with_name("workloads") / "equal_loss_training.py"
+THREADS = TRAINING.with_name("equal_loss_threads.py")
+#: The data of the tasks whose workers are threads.
+SMALL_TEXT = "small-text"
+WORKERS = (2, 4, 8, 16, 32)
 BASELINE, ALONE = "allreduce", "alone"
 
 
@@ -61,6 +71,9 @@ TASKS = {
     "text-muon": Task("text", "muon", 1024, 0.024),
     "digits": Task("digits", "sgd", 512, 0.1),
     "digits-adamw": Task("digits", "adamw", 512, 0.01),
+    "small-text": Task(SMALL_TEXT, "adamw", 360, 0.06),
+    "small-text-muon": Task(SMALL_TEXT, "muon", 360, 0.12),
+    "small-text-sgd": Task(SMALL_TEXT, "sgd", 360, 1.0),
 }
 
 
@@ -198,13 +211,30 @@ def train(hosts: Hosts, runs: list[Run], results: Path) -> None:
         sys.exit(code)
 
 
+def train_on_threads(runs: list[Run], results: Path) -> None:
+    """Train runs in one process, and append their outcomes to a file."""
+    # The step monitor has one clock per process, so it cannot time ranks that are threads.
+    environment = {**os.environ, "OMP_NUM_THREADS": "1", "HPC_DL_STEP_TIMES_SECONDS": "0"}
+    command = [sys.executable, THREADS, json.dumps([run._asdict() for run in runs]), results]
+    code = subprocess.call(command, env=environment, timeout=600 * len(runs))
+    if code:
+        sys.exit(code)
+
+
 def complete(runs: Iterable[Run], results: Path) -> Outcomes:
     """Train the runs that a file of results lacks, on unthrottled links; return all outcomes."""
     known = read(results)
     jobs: dict[tuple[int, bool], list[Run]] = {}
+    on_threads = []
     for run in dict.fromkeys(runs):
-        if run not in known:
+        if run in known:
+            continue
+        if run.task == SMALL_TEXT:
+            on_threads.append(run)
+        else:
             jobs.setdefault((run.workers, run.monitor), []).append(run)
+    if on_threads:
+        train_on_threads(on_threads, results)
     for (workers, _), missing in jobs.items():
         with Hosts(workers, rate=None) as hosts:
             for number in range(workers):
@@ -237,7 +267,7 @@ def points(name: str, workers: int, methods: list[Method], outcomes: Outcomes) -
         own = [outcomes[run] for run in runs_of(name, workers, method)]
         losses, sent = [each.loss for each in own], statistics.fmean(each.sent for each in own)
         excess = sum(losses) / sum(each.loss for each in baseline[: len(own)]) - 1
-        saving = statistics.fmean(each.sent for each in baseline) / sent
+        saving = statistics.fmean(each.sent for each in baseline) / sent if sent else math.inf
         accuracy = statistics.fmean(each.accuracy for each in own)
         found.append(Point(method, losses, accuracy, sent, excess, saving))
     return found
@@ -329,11 +359,10 @@ def time_to_loss(methods: list[Method], results: Path) -> printing.Results:
 
 def given_methods(options: argparse.Namespace) -> list[Method]:
     """Return the methods of ``--method``."""
+    parts = (spec.partition("compression=") for spec in options.method)
     return [
-        Method(BASELINE, spec.removeprefix("compression="), options.lr)
-        if spec.startswith("compression=")
-        else Method(spec, lr=options.lr)
-        for spec in options.method
+        Method(strategy.strip() or BASELINE, compression or "none", options.lr)
+        for strategy, _, compression in parts
     ]
 
 
@@ -355,7 +384,7 @@ def main() -> None:
     """Train what is missing, print the tables, and plot them."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--task", action="append", choices=TASKS, help="may be repeated")
-    parser.add_argument("--workers", action="append", type=int, choices=(2, 4), help="likewise")
+    parser.add_argument("--workers", action="append", type=int, choices=WORKERS, help="likewise")
     parser.add_argument("--seeds", type=int, help="seeds of every row (default: 3 or 1)")
     parser.add_argument("--method", action="append", metavar="SPEC", help="may be repeated")
     parser.add_argument("--lr", type=float, help="rate of each --method (default: the baseline's)")
@@ -377,6 +406,8 @@ def main() -> None:
             rows = chosen_rows(options)
             if not rows:
                 parser.error("no table has this --task and --workers; give rows with --method")
+            if any(workers > 4 and TASKS[name].data != SMALL_TEXT for name, workers in rows):
+                parser.error("only the small-text tasks have batches for more than 4 workers")
             runs = (run for key in rows for method in rows[key] for run in runs_of(*key, method))
             outcomes = complete(runs, results)
             panels = {key: points(*key, methods, outcomes) for key, methods in rows.items()}

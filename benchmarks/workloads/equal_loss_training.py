@@ -14,6 +14,7 @@ import os
 import sys
 import sysconfig
 import time
+from collections.abc import Iterable
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -22,6 +23,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy, pad, relu, scaled_dot_product_attention
+from torch.optim.lr_scheduler import LambdaLR
 
 import hpc_dl.torch as hvd
 from hpc_dl.compress import only, policy_of
@@ -29,7 +31,7 @@ from hpc_dl.data import digits, python_topics
 from hpc_dl.errors import OptionError
 from hpc_dl.jobs.models.digits_torch import digits_cnn
 
-CHARACTERS, CONTEXT, WIDTH, HEADS = 96, 32, 64, 2
+CHARACTERS, HEADS = 96, 2
 #: The packages of the standard library whose docstrings are read, beside its top-level modules.
 PACKAGES = (
     *("asyncio", "collections", "concurrent", "email", "http", "importlib", "json", "logging"),
@@ -43,13 +45,13 @@ Batch = tuple[Tensor, Tensor]
 class Block(nn.Module):
     """A pre-norm transformer block."""
 
-    def __init__(self) -> None:
+    def __init__(self, width: int):
         super().__init__()
-        self.first, self.second = (nn.LayerNorm(WIDTH, bias=False) for _ in range(2))
-        self.qkv = nn.Linear(WIDTH, 3 * WIDTH, bias=False)
-        self.out = nn.Linear(WIDTH, WIDTH, bias=False)
-        self.up = nn.Linear(WIDTH, 2 * WIDTH, bias=False)
-        self.down = nn.Linear(2 * WIDTH, WIDTH, bias=False)
+        self.first, self.second = (nn.LayerNorm(width, bias=False) for _ in range(2))
+        self.qkv = nn.Linear(width, 3 * width, bias=False)
+        self.out = nn.Linear(width, width, bias=False)
+        self.up = nn.Linear(width, 2 * width, bias=False)
+        self.down = nn.Linear(2 * width, width, bias=False)
 
     def forward(self, x: Tensor) -> Tensor:
         q, k, v = self.qkv(self.first(x)).unflatten(2, (3, HEADS, -1)).permute(2, 0, 3, 1, 4)
@@ -59,14 +61,14 @@ class Block(nn.Module):
 
 
 class Transformer(nn.Module):
-    """A character-level language model of 80,192 parameters."""
+    """A character-level language model of two blocks."""
 
-    def __init__(self) -> None:
+    def __init__(self, width: int, context: int):
         super().__init__()
-        self.characters, self.places = nn.Embedding(CHARACTERS, WIDTH), nn.Embedding(CONTEXT, WIDTH)
-        self.blocks = nn.Sequential(Block(), Block())
-        self.norm = nn.LayerNorm(WIDTH, bias=False)
-        self.head = nn.Linear(WIDTH, CHARACTERS, bias=False)
+        self.characters, self.places = nn.Embedding(CHARACTERS, width), nn.Embedding(context, width)
+        self.blocks = nn.Sequential(Block(width), Block(width))
+        self.norm = nn.LayerNorm(width, bias=False)
+        self.head = nn.Linear(width, CHARACTERS, bias=False)
 
     def forward(self, x: Tensor) -> Tensor:
         return self.head(self.norm(self.blocks(self.characters(x) + self.places.weight)))
@@ -92,16 +94,14 @@ def documentation() -> Tensor:
 class Text:
     """Predict the next character, without seeing any training text twice."""
 
-    batch_size = 20
-
-    def __init__(self, seed: int):
-        self.model = Transformer()
-        windows = documentation().unfold(0, CONTEXT + 1, CONTEXT)
-        held_out = torch.arange(len(windows)) // 32 % 32 == 31  # pieces of 1,024 characters
+    def __init__(self, seed: int, width: int = 64, context: int = 32, batch_size: int = 20):
+        self.model = Transformer(width, context)
+        windows = documentation().unfold(0, context + 1, context)
+        held_out = torch.arange(len(windows)) * context // 1024 % 32 == 31  # in long pieces
         self.test = windows[held_out, :-1], windows[held_out, 1:]
         train = windows[~held_out]
         order = torch.randperm(len(train), generator=torch.Generator().manual_seed(seed))
-        self._batches = iter(train[order].split(self.batch_size))
+        self._batches = iter(train[order].split(batch_size))
 
     def next_batch(self) -> Batch:
         """Return the global batch of the next step."""
@@ -135,12 +135,21 @@ class Digits:
         return shifts[torch.arange(len(images)), :, row, column] + noise
 
 
+def sgd(parameters: Iterable[Tensor], lr: float, compression: str) -> torch.optim.SGD:
+    """Return SGD with Nesterov momentum, unless the compression applies the momentum."""
+    momentum = 0.0 if policy_of(compression).takes_momentum else 0.9
+    return torch.optim.SGD(parameters, lr, momentum, nesterov=momentum > 0)
+
+
+def adamw(parameters: Iterable[Tensor], lr: float) -> torch.optim.AdamW:
+    """Return AdamW with the usual options of language models."""
+    return torch.optim.AdamW(parameters, lr, betas=(0.9, 0.95), weight_decay=0.1, fused=True)
+
+
 def local_optimizers(run: SimpleNamespace, model: nn.Module) -> list[torch.optim.Optimizer]:
     """Return the optimizers of a run: one, or Muon for the hidden matrices and AdamW."""
     if run.optimizer == "sgd":
-        momentum = 0.0 if policy_of(run.compression).takes_momentum else 0.9
-        return [torch.optim.SGD(model.parameters(), run.lr, momentum, nesterov=momentum > 0)]
-    adamw = functools.partial(torch.optim.AdamW, betas=(0.9, 0.95), weight_decay=0.1, fused=True)
+        return [sgd(model.parameters(), run.lr, run.compression)]
     if run.optimizer == "adamw":
         return [adamw(model.parameters(), run.lr)]
     hidden = {p: None for p in model.blocks.parameters() if p.ndim == 2}
@@ -148,6 +157,23 @@ def local_optimizers(run: SimpleNamespace, model: nn.Module) -> list[torch.optim
         torch.optim.Muon(list(hidden), run.lr, adjust_lr_fn="match_rms_adamw"),
         adamw([p for p in model.parameters() if p not in hidden], run.lr),
     ]
+
+
+def linear_schedule(optimizer: torch.optim.Optimizer, steps: int) -> LambdaLR:
+    """Return a schedule that warms up and then decays linearly to zero."""
+    warm_up = steps // 16
+    return LambdaLR(optimizer, lambda i: min((i + 1) / warm_up, (steps - i) / (steps - warm_up)))
+
+
+@torch.no_grad()
+def evaluate(task: Text | Digits) -> dict[str, float]:
+    """Return the test loss and accuracy of a task's model."""
+    inputs, targets = task.test
+    logits = torch.cat([task.model(part) for part in inputs.split(128)]).flatten(0, -2)
+    return {
+        "loss": cross_entropy(logits, targets.flatten()).item(),
+        "accuracy": (logits.argmax(1) == targets.flatten()).float().mean().item(),
+    }
 
 
 def with_ddp(model: nn.Module, compression: str, address: str) -> nn.Module:
@@ -194,13 +220,7 @@ def train(run: SimpleNamespace, address: str) -> dict[str, Any]:
             # By default, tensors as small as these are not compressed.
             options["compression"] = [only("*", run.compression, min_bytes=0)]
         optimizers = [hvd.DistributedOptimizer(each, **options) for each in optimizers]
-    warm_up = run.steps // 16
-    schedules = [
-        torch.optim.lr_scheduler.LambdaLR(
-            each, lambda i: min((i + 1) / warm_up, (run.steps - i) / (run.steps - warm_up))
-        )
-        for each in optimizers
-    ]
+    schedules = [linear_schedule(each, run.steps) for each in optimizers]
     steps = run.stop or run.steps
     if run.strategy == "alone" and hvd.rank() > 0:
         steps = 0
@@ -229,11 +249,7 @@ def train(run: SimpleNamespace, address: str) -> dict[str, Any]:
     sent = bytes_sent() - at_start
     outcome = {"sent": mean(sent), "seconds": mean(seconds), "waiting": mean(waiting)}
     if hvd.rank() == 0:
-        inputs, targets = task.test
-        with torch.no_grad():
-            logits = torch.cat([task.model(part) for part in inputs.split(128)]).flatten(0, -2)
-        outcome["loss"] = cross_entropy(logits, targets.flatten()).item()
-        outcome["accuracy"] = (logits.argmax(1) == targets.flatten()).float().mean().item()
+        outcome |= evaluate(task)
     return outcome
 
 
