@@ -62,6 +62,9 @@ bench-equal-loss: .venv/stamp-all  ## test loss against bytes on the wire, and t
 	$(PYTHON) benchmarks/equal_loss.py --picture docs/pictures/equal-loss.png
 	$(PYTHON) benchmarks/equal_loss.py --time
 
+bench-traffic: .venv/stamp-all  ## bytes that compressors and strategies send on 8, 64 and 512 workers
+	$(PYTHON) benchmarks/traffic.py
+
 bench-strategies: .venv/stamp-all  ## time to a target loss, with and without a straggler
 	$(PYTHON) benchmarks/strategies.py --picture docs/pictures/strategies.png
 

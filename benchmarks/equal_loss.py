@@ -17,9 +17,9 @@ hpc_dl/testing/hosts.py). Bytes are those that a host's interface sends from wra
 to the end of ``finish()``, in packets of at most 1,500 bytes, with all headers, acknowledgments and
 control messages. Compressors are applied to all matrices, however small.
 
-The ``small-text`` tasks are for up to 32 workers, which are threads of one process and need no root.
+The ``small-text`` tasks have up to 32 workers, which are threads of one process and need no root.
 Their transformer has 23,200 parameters, and their global batch 256 sequences. Bytes are the
-payloads that ``traffic()`` counts. The rows of ``ternary`` need ``pip install examples/plugin``.
+payloads that ``traffic()`` counts. ``ternary`` is the compressor of ``examples/plugin``.
 
 ``--method`` replaces the table's rows; it is a strategy, ``alone``, ``compression=SPEC``, or a
 strategy and a compression, as in ``"diloco:every=4 compression=int4"``.

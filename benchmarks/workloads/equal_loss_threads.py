@@ -9,6 +9,7 @@ because a model this small would otherwise spend most of its time in Python.
 
 import json
 import math
+import runpy
 import statistics
 import sys
 from collections.abc import Callable
@@ -30,9 +31,11 @@ from hpc_dl.compress import Policy, Segment, Unit, only, policy_of
 from hpc_dl.compress.compatibility import OptimizerTraits, check_optimizer, family_of
 from hpc_dl.core.arrays import Parameter
 from hpc_dl.errors import OptionError
+from hpc_dl.strategies.session import check_compression
 from hpc_dl.sync.reducer import BUCKET_BYTES, make_reducer
 from hpc_dl.world import Group
 
+PLUGIN = Path(__file__).parents[2] / "examples/plugin/hpc_dl_ternary/__init__.py"
 WIDTH, CONTEXT, BATCH_SIZE = 32, 16, 256
 #: The strategies under which every worker takes a local step in every step, as stacking requires.
 STRATEGIES = ("diloco", "sparseloco", "local_sgd")
@@ -62,7 +65,7 @@ class StackedMuon(torch.optim.Optimizer):
 class Replicas:
     """The models and optimizers of all workers. The first axis of each parameter is the worker."""
 
-    def __init__(self, run: SimpleNamespace, count: int):
+    def __init__(self, run: SimpleNamespace, count: int, policy: Policy):
         torch.manual_seed(run.seed)
         self.task = Text(run.seed, WIDTH, CONTEXT, BATCH_SIZE)
         self.stacks, _ = torch.func.stack_module_state([self.task.model] * count)
@@ -75,7 +78,7 @@ class Replicas:
         elif run.optimizer == "adamw":
             self.optimizers = [adamw(stacks, run.lr)]
         else:
-            self.optimizers = [sgd(stacks, run.lr, run.compression)]
+            self.optimizers = [sgd(stacks, run.lr, policy)]
         self._schedules = [linear_schedule(each, run.steps) for each in self.optimizers]
 
     def backward(self) -> None:
@@ -161,8 +164,11 @@ class Worker:
 def train(run: SimpleNamespace) -> dict[str, Any]:
     """Train one run, and return the fields of ``equal_loss.Outcome``."""
     count = 1 if run.strategy == "alone" else run.workers
-    replicas = Replicas(run, count)
-    policy = policy_of([only("*", run.compression, min_bytes=0)])
+    compression = run.compression
+    if compression == "ternary":  # The example plugin need not be installed.
+        compression = runpy.run_path(str(PLUGIN))["Ternary"]()
+    policy = policy_of([only("*", compression, min_bytes=0)])
+    replicas = Replicas(run, count, policy)
     strategy = None if run.strategy in ("allreduce", "alone") else strategies.make(run.strategy)
     if strategy is None:
         for optimizer in replicas.optimizers:
@@ -170,6 +176,8 @@ def train(run: SimpleNamespace) -> dict[str, Any]:
             check_optimizer(OptimizerTraits(name, family_of([name]), momentum), policy)
     elif strategy.name not in STRATEGIES:
         sys.exit(f"{strategy.name!r} does not run on threads; valid: {', '.join(STRATEGIES)}")
+    elif run.compression != "none":
+        check_compression(strategy, policy)
 
     def on_rank(comm: Communicator) -> int:
         worker = Worker(replicas, comm)

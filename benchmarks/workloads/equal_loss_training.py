@@ -26,7 +26,7 @@ from torch.nn.functional import cross_entropy, pad, relu, scaled_dot_product_att
 from torch.optim.lr_scheduler import LambdaLR
 
 import hpc_dl.torch as hvd
-from hpc_dl.compress import only, policy_of
+from hpc_dl.compress import Policy, only, policy_of
 from hpc_dl.data import digits, python_topics
 from hpc_dl.errors import OptionError
 from hpc_dl.jobs.models.digits_torch import digits_cnn
@@ -135,9 +135,9 @@ class Digits:
         return shifts[torch.arange(len(images)), :, row, column] + noise
 
 
-def sgd(parameters: Iterable[Tensor], lr: float, compression: str) -> torch.optim.SGD:
+def sgd(parameters: Iterable[Tensor], lr: float, policy: Policy) -> torch.optim.SGD:
     """Return SGD with Nesterov momentum, unless the compression applies the momentum."""
-    momentum = 0.0 if policy_of(compression).takes_momentum else 0.9
+    momentum = 0.0 if policy.takes_momentum else 0.9
     return torch.optim.SGD(parameters, lr, momentum, nesterov=momentum > 0)
 
 
@@ -149,7 +149,7 @@ def adamw(parameters: Iterable[Tensor], lr: float) -> torch.optim.AdamW:
 def local_optimizers(run: SimpleNamespace, model: nn.Module) -> list[torch.optim.Optimizer]:
     """Return the optimizers of a run: one, or Muon for the hidden matrices and AdamW."""
     if run.optimizer == "sgd":
-        return [sgd(model.parameters(), run.lr, run.compression)]
+        return [sgd(model.parameters(), run.lr, policy_of(run.compression))]
     if run.optimizer == "adamw":
         return [adamw(model.parameters(), run.lr)]
     hidden = {p: None for p in model.blocks.parameters() if p.ndim == 2}

@@ -4,7 +4,6 @@ The model is sent in fragments, each once per round. A fragment may be merged so
 was sent, so that training continues while it travels.
 """
 
-import math
 import time
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, fields
@@ -63,7 +62,7 @@ class DiLoCo(Strategy):
 
 @dataclass(frozen=True)
 class SparseLoCo(Strategy):
-    """SparseLoCo: every ``every`` steps, all-gather the largest entries of each weight update.
+    """SparseLoCo: every ``every`` steps, exchange the largest entries of each weight update.
 
     A worker sends the fraction ``density`` of each chunk of 4,096 entries, with ``bits`` bits per
     value. It adds the rest to its next update, scaled by ``error_decay``, which takes the place of
@@ -88,15 +87,6 @@ class SparseLoCo(Strategy):
         checks.fraction(density=self.density, error_decay=self.error_decay)
         if not 1 <= self.bits <= 8:
             raise OptionError(f"bits={self.bits}; valid: from 1 to 8")
-
-    @property
-    def bits_per_parameter(self) -> float:
-        """The approximate size of a payload: a value and an Elias-Fano index for each entry."""
-        return self.density * (self.bits + 2 + math.log2(1 / self.density))
-
-    def most_workers(self) -> int:
-        """Return the number of workers up to which a round sends less than a float32 all-reduce."""
-        return int(2 * 32 / self.bits_per_parameter)
 
     def policy(self) -> Policy:
         """Return the compression of the weight updates.

@@ -56,6 +56,28 @@ def test_runs_in_the_file_of_results_are_not_trained_again(load: Any, tmp_path: 
     assert bench.complete([run], results)[run].loss == 0.25
 
 
+@pytest.mark.slow
+def test_workers_as_threads_train_like_one_worker_with_the_whole_batch(
+    load: Any, tmp_path: Path
+) -> None:
+    pytest.importorskip("torch")
+    bench = load("equal_loss")
+    whole = bench.Run(bench.SMALL_TEXT, "sgd", 1, "allreduce", "none", lr=0.2, seed=0, steps=16)
+    divided = whole._replace(workers=8)
+    # SGD is linear, so averaging the updates in every step equals averaging the gradients.
+    local = divided._replace(strategy="diloco:every=1,lr=1,momentum=0")
+    alone, plugin = divided._replace(strategy="alone"), divided._replace(compression="ternary")
+    refused = divided._replace(strategy="sparseloco", compression="int4")
+    found = bench.complete([whole, divided, local, alone, plugin, refused], tmp_path / "results")
+    expected = pytest.approx(found[whole].loss, abs=1e-4)
+    assert found[divided].loss == expected
+    assert found[local].loss == expected
+    assert found[alone].loss != expected
+    assert found[divided].sent == 16 * 2 * 7 / 8 * 4 * 23_200
+    assert 14 < found[divided].sent / found[plugin].sent < 16
+    assert "compresses its updates itself" in found[refused].refused
+
+
 def test_steps_are_compared_with_what_was_measured(load: Any) -> None:
     throttled = load("throttled")
     results = {
