@@ -59,7 +59,8 @@ bench-throttled: horovod  ## step time on slow links, with and without compressi
 	$(PYTHON) benchmarks/throttled.py --picture docs/pictures/throttled.png
 
 bench-equal-loss: .venv/stamp-all  ## test loss against bytes on the wire, and time to a loss on a slow link (root)
-	$(PYTHON) benchmarks/equal_loss.py --picture docs/pictures/equal-loss.png
+	$(PYTHON) benchmarks/equal_loss.py --workers 2 --workers 4 --picture docs/pictures/equal-loss.png
+	$(PYTHON) benchmarks/equal_loss.py --workers 8 --workers 32
 	$(PYTHON) benchmarks/equal_loss.py --time
 
 bench-traffic: .venv/stamp-all  ## bytes that compressors and strategies send on 8, 64 and 512 workers

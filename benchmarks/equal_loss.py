@@ -99,6 +99,12 @@ class Method(NamedTuple):
         return ", ".join(parts)
 
 
+#: The methods that are compared on 8 and 32 workers with AdamW.
+MANY_WORKERS = [
+    *(Method(BASELINE, spec) for spec in ("int4", "topk", "terngrad", "ternary")),
+    Method("diloco"),
+    Method("sparseloco"),
+]
 #: The rows for each task and number of workers. The first is the baseline.
 ROWS = {
     ("text", 2): [
@@ -127,6 +133,10 @@ ROWS = {
     ],
     ("digits", 4): [Method(BASELINE), Method(ALONE, lr=0.05), Method("sparseloco")],
     ("text-muon", 2): [Method(BASELINE), Method("sparseloco")],
+    ("small-text", 8): [Method(BASELINE), Method(ALONE, lr=0.02), *MANY_WORKERS],
+    ("small-text", 32): [Method(BASELINE), Method(ALONE, lr=0.015), *MANY_WORKERS],
+    ("small-text-sgd", 8): [Method(BASELINE), Method(BASELINE, "dgc")],
+    ("small-text-sgd", 32): [Method(BASELINE), Method(BASELINE, "dgc")],
 }
 #: The rows of ``--time``. The first is the baseline.
 TIMED = [
