@@ -316,7 +316,7 @@ def test_a_command_that_is_not_run_is_valid(command: str) -> None:
 
 def test_slow_commands_and_those_in_text_blocks_have_valid_options():
     for line in [*SLOW, *(line for _, line in commands("text"))]:
-        if line.startswith("hpc-dl "):
+        if line.startswith("hpc-dl ") and not line.split()[1].endswith(":"):  # That is output.
             parse(shlex.split(line)[1:])
 
 
