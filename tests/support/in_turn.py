@@ -98,6 +98,8 @@ def main(plan: str) -> None:
         os.environ["MASTER_PORT"] = str(port + 5 + number)  # JAX and TensorFlow have those between
         for stream in (sys.stdout, sys.stderr):
             print(f"{MARK}{name}", file=stream, flush=True)
+        if torch := sys.modules.get("torch"):  # The script before may have left a common seed.
+            torch.default_generator.manual_seed(1000 + int(os.environ.get("RANK", 0)))
         os.chdir(folder)
         sys.argv = words
         sys.path.insert(0, folder)
