@@ -557,6 +557,8 @@ class BucketReduction(GradientReduction):
     def reduce(self, hooked: Collection[torch.Tensor], incomplete: bool) -> bool:
         """Reduce the remaining gradients, wait, and leave the results in ``p.grad``."""
         self._follow_new_ranks()
+        # Until there is a plan, complete gradients are only listed. Some may be frozen by now.
+        listed = () if self._planned else set(self._order)
         if not self._planned:
             self._plan(hooked)
         self._end.end_backward(self._timed_device)
@@ -564,7 +566,9 @@ class BucketReduction(GradientReduction):
         if len(self._moved) < len(self._slots):
             moved = set(self._moved)
             rest = [p for p in self._slots if p not in moved]
-        absent = {p for p in rest if p.grad is None or not p.requires_grad}
+        absent = {
+            p for p in rest if p.grad is None or not (p.requires_grad or self._names[p] in listed)
+        }
         states = self._states_of(absent)
         if rest:
             self._move(rest, absent)

@@ -681,6 +681,11 @@ class GradientSynchronizer:
         incomplete: list[torch.Tensor] = []
         if self._completed < len(self._passes_done) and not self._reduces_each_pass:
             incomplete = [p for p in self._passes_done if self._needs_passes(p)]
+            if self.passes > 1 and self._is_replicated:
+                # A parameter that was frozen between two passes keeps the gradient of the first.
+                begun = [p for p, count in self._passes_done.items() if 0 < count < self.passes]
+                frozen = [p for p in begun if not p.requires_grad]
+                self._held = list(dict.fromkeys(self._held + frozen))
         assert self._reduction is not None
         self._samples.scale(self._passes_done, wait=self.sharded is not None)
         if self._held:
