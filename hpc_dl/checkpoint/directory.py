@@ -29,7 +29,7 @@ class Inherited(NamedTuple):
     """The error for any save, if the checkpoints are those of another run."""
     step: int | None = None
     foreign_result: str = ""
-    """The error for saving that step again, which would make another run's result this one's."""
+    """The error for ending at that step, which would make another run's result this one's."""
     longest_gap: float = 0.0
     """The `SaveScheduler.longest_gap` of the earlier starts."""
 

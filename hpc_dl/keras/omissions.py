@@ -45,7 +45,7 @@ def warn_of_repeated_rows(optimizer: Any, grads_and_vars: Sequence[tuple[Any, An
             f"repeated rows in the gradient of {variable_path(sparse[0])!r} are summed before "
             f"{type(inner).__name__} sees them, as on JAX and PyTorch. In one process, Keras on "
             "TensorFlow does not sum them and takes larger steps for frequent indices, so a "
-            "learning rate that was tuned there may be too low. To train alike on one rank and "
+            "learning rate that was tuned there may be too low. For equal steps on one rank and "
             "on many, pass sparse_as_dense=True to DistributedOptimizer, which sends whole tables",
             rank(),
         )

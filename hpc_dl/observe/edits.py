@@ -25,6 +25,7 @@ from hpc_dl.core.run_identity import (
     is_same_command,
 )
 from hpc_dl.core.stopping.shutdown import at_clean_exit
+from hpc_dl.core.text import shortened
 from hpc_dl.errors import CheckpointError
 from hpc_dl.health.instrumentation import observed
 from hpc_dl.health.settings import run_directory
@@ -36,7 +37,6 @@ log = logging.getLogger("hpc_dl.checkpoint")
 SOURCES_KEY = "sources"
 #: The event in ``saves.jsonl`` that ``hpc-dl status`` shows.
 _EVENT = "edited"
-_MAX_NAMED = 5
 
 
 @dataclass
@@ -116,8 +116,7 @@ def _edited_files(facts: Mapping[str, Any]) -> str:
     if not isinstance(saved, dict):  # Earlier releases recorded none.
         return ""
     names = [name for name, now in source_checksums().items() if saved.get(name, now) != now]
-    more = f" and {len(names) - _MAX_NAMED} more" if len(names) > _MAX_NAMED else ""
-    return ", ".join(names[:_MAX_NAMED]) + more
+    return shortened(names)
 
 
 def _has_trained() -> bool:

@@ -119,7 +119,7 @@ class TensorCodecExchange(ShardedExchange):
                     for shape in {r.shape for r in layout.runs} - {r.shape for r in unsliced.runs}:
                         kernels.decode(kernels.encode(like.new_ones(shape)), shape)
         except (MemoryError, torch.OutOfMemoryError):
-            raise  # The other ranks may have enough memory, and all must choose alike.
+            raise  # The other ranks may have enough memory, and all must use the same layout.
         except Exception as error:
             warn_once(
                 self.comm.rank,

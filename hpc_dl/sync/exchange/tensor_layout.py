@@ -51,7 +51,7 @@ class Layout(NamedTuple):
     value_bounds: list[int]
     """Where each shard starts in the bucket, and the last one ends; empty for an all-gather."""
     byte_bounds: list[int]
-    """The same bounds in a message."""
+    """The byte offsets of the shards in a message, followed by its length."""
 
     def runs_of(self, rank: int) -> list[Run]:
         """Return the pieces of a rank's shard, with offsets from its start."""
