@@ -21,6 +21,15 @@ def command(run: str) -> None:
     warn_seconds, by default two minutes. Ctrl-C ends the wait and cancels at once. Canceling one
     job of a chain cancels the whole chain.
 
+    The job is cancelled at once if it is pending, has warn_seconds=0 (the default for a shell
+    script without restarts), has a job script from hpc_dl 0.3.0 or earlier, or is named by its ID
+    and has no run in ./runs. A Python script that does not handle SIGUSR1 is cancelled after a few
+    seconds. Ranks that still run then get SIGTERM, and have the site's KillWait, often 30 s, to
+    save.
+
+    In a sweep, array or chain, the pending jobs are cancelled first. A job that depends on the
+    success of a cancelled one does not start.
+
     \b
     Examples:
       hpc-dl cancel runs/digits-20261218-150000

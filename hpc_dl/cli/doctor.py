@@ -65,6 +65,10 @@ def command(as_json: bool, site: str | None = None) -> None:
     and runs an all-reduce on two real ranks. It also lists the patches of other libraries that do
     not fit their installed versions. The exit code is 1 if something is broken.
 
+    With --site, it warns if the Open MPI or Cray MPICH of this environment does not fit the
+    profile's MPI plugin, as `hpc-dl submit` does. Neither looks into a container, or into an
+    environment that the profile activates.
+
     \b
     Examples:
       hpc-dl doctor

@@ -87,7 +87,14 @@ def build(
     """Build and install Horovod for the frameworks and MPI library of this environment.
 
     The wheel is cached and reused, without a compiler, as long as Python, the frameworks, MPI, CUDA
-    and the patches are unchanged. See docs/horovod.md.
+    and the patches are unchanged. It works in any matching environment, so a site can share a
+    read-only --wheel-dir. See docs/running-on-horovod.md.
+
+    The build needs GCC 9 or newer (11 from PyTorch 2.14 on), make, the Python headers and mpicxx,
+    but not mpirun. With a CUDA framework, it also needs nvcc and NCCL, and
+    HOROVOD_BUILD_CUDA_CC_LIST=80,90 limits the GPU architectures. It also reads the other
+    `HOROVOD_BUILD_*` variables, HOROVOD_CMAKE, NCCL_HOME, HOROVOD_NCCL_HOME, HOROVOD_NCCL_LINK,
+    CUDA_HOME, CC, CXX and the compiler flags.
 
     \b
     Examples:

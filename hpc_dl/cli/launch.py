@@ -344,6 +344,17 @@ def command(
 
     The common flags of torchrun and horovodrun are accepted too, as is `python` before the script.
 
+    Underscores can replace the dashes within those flags. --min-np, --max-np and
+    --host-discovery-script stand for --elastic and --discover, --timeline-filename for --timeline,
+    and --mpi-args for --mpirun-arg. --network-interface selects the interface of NCCL, Gloo and
+    Open MPI's TCP transport. These flags have no effect: --standalone, --rdzv-backend,
+    --rdzv-endpoint, --rdzv-conf, --tee, --role, --monitor-interval, --gloo, --mpi and --verbose.
+    Horovod itself must be built with MPI, even with --gloo.
+
+    SIGINT, SIGTERM, SIGHUP, SIGUSR1 and SIGUSR2 are forwarded to every rank. A script that exits
+    with 0 after SIGINT or SIGTERM counts as stopped, with exit code 75. For a job on one machine,
+    SIGQUIT prints the stacks of the ranks.
+
     \b
     Examples:
       hpc-dl launch -n 2 train.py --epochs 3

@@ -1,8 +1,8 @@
 """The flags of torchrun and horovodrun on ``hpc-dl launch``.
 
 Each one is translated into our options, has no effect because ``launch`` does its job anyway, or is
-refused with what to type instead. They are hidden from ``--help``, and listed in
-docs/reference/launchers.md.
+refused with what to type instead. They are hidden from the options of ``--help``, and named in the
+command's description.
 """
 
 import os

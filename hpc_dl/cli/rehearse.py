@@ -91,6 +91,20 @@ def command(
 
     The exit code is 0 if the resume is exact, 1 if it is not, and 2 if the test could not tell.
 
+    After a difference, the script is resumed a second time. If the two resumes differ from each
+    other too, as with nondeterministic GPU kernels, only a difference that is a hundred times
+    larger counts as lost state. All starts have the same number of ranks. The loss statistics of
+    the bundled jobs are not compared.
+
+    Weights are compared between ranks only for a Checkpointer or Keras, without sharding or a
+    strategy. In PyTorch, a common seed goes unnoticed if one rank draws extra random numbers before
+    step 10.
+
+    TMPDIR needs room for several checkpoints. HPC_DL_RUN_DIR and a Transformers output_dir go there
+    too, and hpc_dl starts no tracker. Every Checkpointer starts empty, including one that loads the
+    weights of an earlier run. A script that looks into its checkpoint directory by itself sees the
+    rehearsal's checkpoints only if that directory is under HPC_DL_RUN_DIR.
+
     \b
     Examples:
       hpc-dl rehearse train.py

@@ -46,6 +46,17 @@ def command(run: str | None, as_json: bool) -> None:
     start-up, data loading, waiting, checkpoints, repeated steps and hangs, followed by its
     throughput and MFU.
 
+    Training consists of the steps whose result was kept, their communication, and validation.
+    Start-up lasts until the end of the first step, and includes staging, the preflight and
+    compilation. Waiting includes the time of idle spare nodes. Times are taken on the host, so
+    loading that overlaps with queued GPU kernels counts as data loading. The throughput assumes
+    that each rank loads different samples, so it is too high with tensor or pipeline parallelism.
+
+    In an unchanged PyTorch script, each call of optimizer.step() is a step, except under
+    torch.compile and in processes that the script spawns. After a restart, the steps since the
+    newest file that rank 0 loads count as repeated. At most 8 ranks record their times, so the wait
+    for a straggler outside this sample can count as training.
+
     \b
     Examples:
       hpc-dl status

@@ -326,6 +326,11 @@ def command(
     restarts after a device error or, with --hang-timeout, a hang. The run directory holds the job
     script, settings, environment and results, and a snapshot of the code that the job runs.
 
+    --after waits for a run's present job, including its requeues. If that job fails or is
+    cancelled, resuming the run creates another job, which the waiting one does not know. Cancel the
+    waiting run, and then submit it again or name the new job with `hpc-dl resume RUN --set
+    dependency=afterok:JOB`.
+
     \b
     Templates:
       train      a single job that requeues itself

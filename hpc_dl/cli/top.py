@@ -73,6 +73,13 @@ def command(run: str | None, once: bool, show_all: bool = False) -> None:
     A job with more than 32 ranks is summarized, and only its outliers are listed: ranks whose
     heartbeat is late, then those that the others wait for longest.
 
+    The whole job writes 16 status records per second, so at 8,192 ranks a row can be 512 s old. For
+    strategies other than all-reduce, only the waiting time is shown. With shard= on GPUs, waiting
+    during backward counts as computation.
+
+    Identifying a slow link takes at least three hosts. Links are probed only while the reduction
+    takes more than a fifth of the step, and never under SparseLoCo.
+
     \b
     Examples:
       hpc-dl top

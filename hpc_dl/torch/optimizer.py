@@ -82,6 +82,16 @@ def DistributedOptimizer(  # noqa: N802  (Horovod's name)
     parameters, hyperparameters and state with ``optimizer`` and is an instance of the same class,
     so learning rate schedulers accept it. Collective: every rank must call it.
 
+    Step, load and track the result, not ``optimizer``. Save it with ``state_dict()``, because it
+    cannot be pickled, and deep-copy it only together with its model.
+
+    ``step`` takes no argument other than a closure. The gradients are reduced after each call of
+    the closure. Its loss, a tensor or a number, is averaged too (or summed, with ``op=Sum``), so
+    that all ranks take the same line search in L-BFGS.
+
+    ``p.grad`` is a view of a bucket that the next backward pass overwrites. It has no autograd
+    graph, so optimizers that differentiate it, such as AdaHessian, fail in their first step.
+
     Args:
         optimizer: Any PyTorch optimizer, or a wrapper that has the methods of one.
         named_parameters: ``model.named_parameters()``. By default, names are generated.
@@ -90,13 +100,20 @@ def DistributedOptimizer(  # noqa: N802  (Horovod's name)
             ``(pattern, compression)`` rules, or a class with Horovod's ``compress`` and
             ``decompress``.
         backward_passes_per_step: Gradient accumulation: the number of backward passes whose
-            gradients are summed locally before one reduction. Each further pass is reduced too.
+            gradients are summed locally before one reduction. Each further pass is reduced too,
+            but is an error with ``shard``, pipelines, ``Sum``, ``Min``, ``Max``, ``Product``,
+            ``signsgd``, ``dgc``, ``demo``, the 1-bit optimizers, or after a rank has joined. In a
+            step with fewer passes, call ``synchronize()`` before clipping. A ``GradScaler`` does so
+            itself, except with ``shard`` or a pipeline.
         op: ``Average``, ``Sum``, ``Min``, ``Max`` or ``Product`` of the gradients, or ``Adasum`` of
             the updates.
         gradient_predivide_factor: With ``Average``, divide by this factor before the sum, and by
             ``size() / factor`` after it.
         num_groups: Horovod's deprecated name for ``groups``.
-        groups: A number of buckets, or lists of parameters that share a bucket.
+        groups: A number of buckets, or lists of parameters that share a bucket. With 1, all
+            gradients are sent after backward. Pass that if ranks skip different layers while
+            backward has other collectives, or if a further loss through the same parameters begins
+            only after the tenth step.
         sparse_as_dense: Convert sparse gradients to dense ones, which every optimizer accepts,
             instead of gathering their rows. ``SparseAdam`` always gets sparse gradients.
         process_set: The ranks to reduce across.
@@ -106,6 +123,7 @@ def DistributedOptimizer(  # noqa: N802  (Horovod's name)
             gradients. With any other, call ``optimizer.finish()`` on all ranks after the last step
             and before further collectives. For a sharded model, give the strategy and the
             compression to ``shard_in_node`` or ``parallelize``, and only the optimizer here.
+            Local SGD and DiLoCo do not average the optimizer's state, such as Prodigy's step size.
         shard: ``"optimizer"`` shards the optimizer state across the ranks (ZeRO-1);
             ``"gradients"`` also shards the gradients (ZeRO-2).
 

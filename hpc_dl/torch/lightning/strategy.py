@@ -369,6 +369,12 @@ class HpcDlStrategy(_Strategy, DDPStrategy):
     When ``backward`` returns, gradients are final and the same on all ranks, as under DDP.
     ``compression`` and ``strategy`` are those of ``hvd.DistributedOptimizer``, ``communicator`` is
     that of ``hvd.init``, and ``broadcast_buffers`` is that of DDP.
+
+    Unlike ``strategy="ddp"``, it also reduces parameters that are unfrozen during training.
+
+    Under an asynchronous strategy, the ranks do not take their steps together.
+    ``log(sync_dist=True)`` in ``training_step`` is then an error, and the job can stop only between
+    epochs.
     """
 
 

@@ -56,6 +56,14 @@ class CheckpointCallback(TrainerCallback):
     On resume, it restores the position in the data and the state of ``ExportableState`` callbacks
     such as early stopping, and warns of anything that cannot be restored exactly.
 
+    Transformers 5 saves some models, such as ViT, under the weight names of earlier versions, and
+    its Trainer then ignores those weights when it resumes. With the callback, checkpoints use the
+    model's current names instead, so that they load.
+
+    For a model from PEFT's ``get_peft_model``, the Trainer saves only the adapter. The callback
+    also saves and restores whatever else trains, such as unfrozen norms or batch normalization
+    statistics.
+
     Args:
         on_divergence: ``"warn"``, ``"stop"`` or ``"rollback"``, as for ``Checkpointer``. A rollback
             returns to the Trainer's last checkpoint, and skips the offending step.
