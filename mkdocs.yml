@@ -11,34 +11,42 @@ not_in_nav: |
 
 nav:
   - Home: index.md
+  - contents.md
   - Start:
       - install.md
       - quickstart.md
-      - porting.md
-      - bring-your-script.md
-      - horovod.md
-  - Guides:
+      - how-it-works.md
+  - Adapt a script:
       - torch.md
-      - compile.md
       - keras.md
-      - launch.md
+      - horovod.md
+      - bring-your-script.md
+      - porting.md
+  - Run:
+      - mpirun.md
       - sbatch.md
+      - launch.md
       - submit.md
-      - recovery.md
+      - running-on-horovod.md
+  - Survive faults:
       - checkpoints.md
+      - recovery.md
+      - health.md
+      - elastic.md
+  - Compress:
+      - slow-networks.md
+      - reference/extending.md
+  - Further topics:
       - data.md
       - large-models.md
-      - fine-tuning.md
       - pipelines.md
-      - science.md
-      - slow-networks.md
-      - elastic.md
+      - compile.md
       - monitoring.md
-      - health.md
+  - Example programs:
+      - repository/jobs/README.md
+      - fine-tuning.md
+      - science.md
   - Reference:
-      - reference/features.md
-      - reference/troubleshooting.md
-      - reference/cli.md
       - Python API:
           - Public API: reference/api.md
           - reference/api/torch.md
@@ -53,28 +61,31 @@ nav:
           - reference/api/testing.md
           - reference/api/utilities.md
           - reference/api/errors.md
-      - Rules and limits:
-          - reference/launchers.md
-          - reference/slurm.md
-          - reference/snapshot.md
-          - reference/resuming.md
-          - reference/sampler.md
-          - reference/data-sources.md
-          - reference/parallelism.md
-          - reference/compression.md
-          - reference/strategies.md
-      - reference/jobs.md
+      - reference/cli.md
       - reference/environment.md
       - reference/formats.md
+      - reference/features.md
+      - reference/troubleshooting.md
       - reference/versions.md
-      - reference/process.md
       - reference/guarantees.md
-      - reference/extending.md
-  - Internals:
-      - architecture.md
-      - reference/internals.md
+      - reference/limits.md
+      - reference/launchers.md
+      - reference/slurm.md
+      - reference/snapshot.md
+      - reference/resuming.md
+      - reference/sampler.md
+      - reference/data-sources.md
+      - reference/parallelism.md
+      - reference/compression.md
+      - reference/strategies.md
+  - Benchmarks:
       - benchmarks.md
+  - Contributing:
       - repository/CONTRIBUTING.md
+      - architecture.md
+      - contributing/internals.md
+      - contributing/launching.md
+      - contributing/process.md
       - repository/CHANGELOG.md
 
 validation:

@@ -177,7 +177,11 @@ def record():
         names[key] = describe(thing)
         if isinstance(names[key], dict) and first.setdefault(thing, key) != key:
             names[key] = first[thing]
-    public = (REFERENCE.parent / "environment.md").read_text().partition("## Internal")[0]
+    pages = (
+        REFERENCE.parent / "environment.md",
+        REFERENCE.parents[1] / "contributing/launching.md",
+    )
+    public = "".join(page.read_text().partition("## Internal")[0] for page in pages)
     named = " ".join(name for name in variables() if re.search(rf"\b{name}\b", public))
     return {"names": names, "commands": commands(), "variables": {"": named}}
 

@@ -31,9 +31,12 @@ def test_the_mock_itself(launch):
 @pytest.mark.parametrize(
     "script",
     [
-        pytest.param(text, id=f"{page}-{number}", marks=SLOW if number else [])
-        for page in ("README.md", "docs/quickstart.md")
-        for number, text in enumerate(scripts(page))
+        pytest.param(scripts("docs/bring-your-script.md")[0], id="ddp"),
+        pytest.param(scripts("docs/quickstart.md")[0], id="quickstart"),
+        *(
+            pytest.param(text, id=f"README.md-{number}", marks=SLOW)
+            for number, text in enumerate(scripts("README.md"))
+        ),
     ],
 )
 @pytest.mark.promise("mock CUDA and NCCL libraries")

@@ -1,4 +1,4 @@
-"""docs/reference/environment.md names every variable of ours."""
+"""The manual names every variable of ours."""
 
 import re
 from pathlib import Path
@@ -9,6 +9,7 @@ pytestmark = pytest.mark.system
 
 
 ROOT = Path(__file__).parents[2]
+PAGES = [ROOT / "docs/reference/environment.md", ROOT / "docs/contributing/launching.md"]
 
 
 def test_every_variable_is_in_the_table() -> None:
@@ -16,7 +17,7 @@ def test_every_variable_is_in_the_table() -> None:
     text = "\n".join(path.read_text() for path in sources)
     used = set(re.findall(r"\bHPC_DL_[A-Z_]*[A-Z]\b", text)) - {"HPC_DL_LOCAL", "HPC_DL_LAUNCH"}
     documented = set(
-        re.findall(r"HPC_DL_[A-Z_]*[A-Z]\b", (ROOT / "docs/reference/environment.md").read_text())
+        re.findall(r"HPC_DL_[A-Z_]*[A-Z]\b", "".join(page.read_text() for page in PAGES))
     )
     assert used - documented == set()
     assert documented - used == set(), "these are gone from the code"

@@ -10,6 +10,7 @@ from harness.components import ROOT
 from harness.declarations import SUITES, latest, marks_in
 
 README, GUARANTEES = ROOT / "README.md", ROOT / "docs/reference/guarantees.md"
+LIMITS = ROOT / "docs/reference/limits.md"
 
 
 class Promise(NamedTuple):
@@ -93,13 +94,13 @@ def test_every_guarantee_is_quoted_by_a_test(promises: list[Promise]) -> None:
 
 
 def test_every_quotation_is_in_the_documents(promises: list[Promise]) -> None:
-    pages = [normalize(path.read_text("utf-8")) for path in (README, GUARANTEES)]
+    pages = [normalize(path.read_text("utf-8")) for path in (README, GUARANTEES, LIMITS)]
     stale = [
         f"{test}: {quotation!r}"
         for test, quotation, _ in promises
         if not quotation or not any(quotation in page for page in pages)
     ]
-    assert not stale, "\n".join(["neither README.md nor guarantees.md has these words:", *stale])
+    assert not stale, "\n".join(["not in README.md, guarantees.md or limits.md:", *stale])
 
 
 def test_no_promise_is_on_a_slow_test(promises: list[Promise]) -> None:

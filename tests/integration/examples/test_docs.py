@@ -22,6 +22,7 @@ from hpc_dl.cli import main
 
 ROOT = Path(__file__).parents[3]
 PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").rglob("*.md"))]
+PAGES += sorted(ROOT.glob("jobs/*.md"))
 #: Seconds for a launch, in which some thirty scripts may run in turn beside other tests.
 TIMEOUT = 600
 
@@ -60,6 +61,7 @@ ELSEWHERE = {
         "hpc-dl submit jobs/digits.py --nodes 2",
         "hpc-dl submit jobs/digits.py --nodes 2 --tasks-per-node 2 --time 00:10:00",
     ],
+    "cluster/test_plain_sbatch.py": ["sbatch slurm/srun.sbatch"],
     "cluster/test_watch.py": ["hpc-dl status", "hpc-dl logs -f"],
     "unit/cli/test_sweep_report.py": ["hpc-dl sweep report"],
     "cluster/test_sweep.py": [
@@ -304,7 +306,7 @@ def test_a_command_that_is_not_run_is_valid(command: str) -> None:
             setup = configparser.ConfigParser()
             setup.read(ROOT / "setup.cfg")
             assert set(requirement.strip(".[]").split(",")) <= set(setup["options.extras_require"])
-        case ["python", script, *_]:
+        case ["python" | "sbatch", script, *_]:
             assert (ROOT / script).is_file()
         case ["hpc-dl", *words]:
             parse(words)

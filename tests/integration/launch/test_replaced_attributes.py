@@ -21,7 +21,7 @@ def test_each_entry_point_replaces_only_the_recorded_attributes(group: str) -> N
         patch_probes.run("replaced", group) == json.loads(patch_probes.GOLDEN.read_text())[group]
     ), (
         "if this is intended, run `python tests/support/patch_probes.py record`, and update "
-        "docs/reference/process.md"
+        "docs/contributing/process.md"
     )
 
 
