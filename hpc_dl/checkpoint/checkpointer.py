@@ -72,6 +72,12 @@ class Checkpointer:
     Later checkpoints are marked as diverged: they never displace finite ones, and ``restore`` skips
     them. With ``on_divergence``, the run stops or rolls back instead; see `run`.
 
+    It handles signals only if it was created in the main thread, and then replaces the script's
+    own handlers until it is closed. A signal that was ignored when the process started, as SIGHUP
+    is under ``nohup``, stays ignored. A signal that arrives after the last ``step``, or under a
+    strategy in the last seconds of training, lets the script finish. If the script then begins
+    another stage with a new ``Checkpointer``, that one saves and stops.
+
     >>> checkpoint = Checkpointer("run/checkpoints")  # doctest: +SKIP
     >>> checkpoint.track(model=model, optimizer=optimizer)  # doctest: +SKIP
     >>> for step in range(checkpoint.restore() or 0, steps):  # doctest: +SKIP
@@ -113,18 +119,25 @@ class Checkpointer:
             async_save: Write a copy of the state in the background while training continues.
             node_local: A directory on each node's local disk, or in /dev/shm. Checkpoints are
                 written there first and then copied to ``directory``. A restart uses the newest one
-                from either place.
+                from either place. A node needs space for two checkpoints, or three after a
+                divergence. If your site wipes local disks after each job, the local copies help
+                only with restarts within a job.
             redundancy: How node-local checkpoints survive the loss of nodes: ``"partner"``,
-                ``"xor:set=8"`` (one node per set) or ``"rs:k=2,set=8"`` (k nodes per set).
+                ``"xor:set=8"`` (one node per set) or ``"rs:k=2,set=8"`` (k nodes per set). These
+                take 100%, 1/7 and 1/3 more space. Adjacent nodes are put into different sets,
+                because they often share a chassis or switch. A job that is smaller than one set
+                forms a single set, and needs more nodes than it may lose. An elastic job with too
+                few nodes left saves without redundancy, with a warning.
             node_failure_seconds: The mean time between failures of a single node.
             keep_every: Never delete checkpoints at multiples of this many steps.
             on_divergence: The reaction to non-finite parameters, a non-finite loss, or a spike:
                 ``"warn"``; ``"stop"``, which raises ``TrainingDivergedError``; or ``"rollback"``,
-                which returns to the last checkpoint before that step and skips its batches.
+                which returns to the last checkpoint before that step and skips its batches. The
+                last two read all gradients, which can cost several percent with small batches.
             max_rollbacks: Stop instead after this many rollbacks, counted over all restarts.
             spike_factor: A loss is a spike if it is this many times the largest of the last 100
                 steps, is above the run's initial loss, and does not last. None disables spike
-                detection.
+                detection. Raise the factor if the loss has legitimate outliers.
 
         Raises:
             OptionError: A number is out of range, or the redundancy is unknown or needs more nodes.
@@ -194,6 +207,22 @@ class Checkpointer:
 
         The global RNG states of Python, NumPy, the frameworks and the accelerator are always saved.
 
+        A state may hold Python's scalars, strings, bytes, ranges, slices and standard containers;
+        dense, sparse, strided nested and quantized torch tensors; torch's sizes, dtypes, devices
+        and the like; and NumPy arrays, scalars and dtypes without objects or fields. They are
+        restored with their types and bits, and without pickle. Tensor subclasses such as torchao's
+        8-bit optimizer state are saved, but not inside a DTensor. Functions and classes are left as
+        the restarted script has built them, and any other object fails the save.
+
+        Tensors reach ``load_state_dict`` detached and on the CPU. Two views share their memory
+        again only if they were identical. Optimizer state that had the strides of its parameter
+        gets the parameter's current strides, as fused optimizers require. A named tuple whose class
+        is not defined at the restore becomes one with the same fields.
+
+        A tensor in a tracked dict, list, deque or set stays the same object if its shape and dtype
+        fit, and no tracked module or other value shares its memory. Otherwise it is replaced, on
+        the device of the former tensor or else on the CPU.
+
         Args:
             **things: The objects, by name: torch modules, optimizers and LR schedulers, Keras 3
                 models and optimizers, random number generators, anything with ``state_dict`` and
@@ -240,6 +269,8 @@ class Checkpointer:
         """Whether this rank has been asked to stop. Other ranks may not know it yet.
 
         With an asynchronous strategy, this is the cue to synchronize and call ``step``.
+
+        Before the time limit, it leaves time only for the save, not for a validation.
         """
         session = self._session
         seconds = session.writer.save_seconds if session.membership.have_opened else 0.0
@@ -444,6 +475,13 @@ class Checkpointer:
         continues bit for bit as if it had not been interrupted. With another world size, each
         object decides how to redistribute its per-rank state.
 
+        By default, all ranks then get the lowest rank's values, and a warning names each object
+        whose values differed, except when an elastic job admits a rank. To redistribute them
+        yourself, give the object ``rank_state()`` and ``load_rank_states(states, rank, size)``,
+        which receives the ``rank_state()`` of all former ranks. Additional ranks get fresh RNG
+        states. With compression, every rank receives the mean of the saved residuals; those of a
+        sharded model are used only if it is sharded in the same way.
+
         In an elastic job, a rank that was started later is admitted here and receives the others'
         state after one of their next steps. If the script uses ``hvd.elastic.run``, that function
         does so instead, and this method returns None.
@@ -499,6 +537,18 @@ class Checkpointer:
         A rollback also undoes what the script has changed in the tracked torch modules and
         optimizers since the checkpoint, such as ``requires_grad`` and added parameter groups. If
         ``train`` raises after a divergence, the run rolls back too.
+
+        A rollback restores the attributes, submodules and hooks of torch modules. In a sharded or
+        pipelined model, and on a ``LightningModule`` itself, only public numbers, strings and flags
+        are restored. Undo temporary changes to a model, other than ``eval()``, before you save.
+
+        A later start skips the same batches. If the world size has changed by then,
+        ``sampler.count`` and Lightning drop every global batch that overlaps an offending one.
+        Other loops skip the same step numbers.
+
+        A loader with ``persistent_workers=True`` draws one random number when its workers start. A
+        rollback repeats that draw only for a loader that runs under ``count``, so give any other
+        one, such as a validation loader, its own ``generator=``.
 
         >>> def train(done):
         ...     for step in range(done + 1, steps + 1):

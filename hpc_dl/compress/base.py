@@ -129,22 +129,29 @@ class Compressor(ABC):
 
     name: ClassVar[str]
     reduction: ClassVar[Reduction]
-    #: A one-line description of the encoding, shown by ``hpc-dl compress list``.
     summary: ClassVar[str] = ""
+    """A one-line description of the encoding, shown by ``hpc-dl compress list``."""
 
-    #: Whether it converges only with error feedback, which is then on by default.
     needs_feedback: ClassVar[bool] = False
-    #: Whether the average has about the magnitude of the gradient. If not, error feedback is
-    #: rejected.
+    """Whether it converges only with error feedback, which is then on by default."""
     keeps_scale: ClassVar[bool] = True
-    #: Whether the average has about the variance of the gradient. If not, it is rejected with error
-    #: feedback and an adaptive optimizer, which divides by that variance.
+    """Whether the average has about the magnitude of the gradient.
+
+    If not, error feedback is rejected.
+    """
     keeps_variance: ClassVar[bool] = True
-    #: Whether its residual is a momentum, so that the optimizer must have none.
+    """Whether the average has about the variance of the gradient.
+
+    If not, it is rejected with error feedback and an adaptive optimizer, which divides by that
+    variance.
+    """
     owns_momentum: ClassVar[bool] = False
-    #: Whether a single rank can decode another's encoding, as strategies with point-to-point
-    #: messages require.
+    """Whether its residual is a momentum, so that the optimizer must have none."""
     point_to_point: ClassVar[bool] = False
+    """Whether a single rank can decode another's encoding.
+
+    Strategies with point-to-point messages require this.
+    """
     #: The implementation for tensors on a GPU: a class or function in ``hpc_dl.compress.device``
     #: that is called with the compressor, such as ``codecs.DeviceLevels``. It must produce the same
     #: bytes. Subclasses do not inherit it, since they may encode differently. Without it gradients
@@ -182,7 +189,11 @@ class Compressor(ABC):
         return 0.0
 
     def init(self, unit: Unit) -> State:
-        """Return the initial state, which must be the same on all ranks."""
+        """Return the initial state, which must be the same on all ranks.
+
+        Its keys end in the parameter's name, as in ``q.layer1.weight``. After a change of world
+        size, every rank loads rank 0's. Keep nothing on the object or in globals.
+        """
         return {}
 
     def prepare(self, gradient: Floats, size: int) -> None:  # noqa: B027
@@ -207,14 +218,36 @@ class TensorCodec(Compressor):
 
     Nothing waits for the device unless the codec does, for example with ``item()`` or
     ``nonzero()``. Parameters without elements are never passed to it.
+
+    Two phases are used from five ranks on, if that more than halves the bytes. Each rank then sends
+    about two payloads. Traffic still grows with the ranks if a bucket has fewer rows than there are
+    ranks, or if the payload of a slice is not proportionally smaller, as with low-rank factors. A
+    codec that raises an error on a slice gets whole parameters, with a warning. In a sharded model,
+    the shapes are those of the local shards. Hierarchical compression does not apply.
+
+    Eight or more tensors of one shape are encoded or decoded in one call, under ``torch.vmap``. A
+    method that ``vmap`` rejects, for example because it calls ``item()``, runs once for each tensor
+    instead, with a warning. Use ``scatter`` rather than ``scatter_`` or an assignment by index,
+    which ``vmap`` cannot batch.
+
+    A codec that is not a frozen dataclass, or that holds a list, dict or the like, always gets
+    whole parameters, one at a time, and all-gathers them. Its state is not checkpointed. Never keep
+    a codec's tensors in a global variable or another object, because those of ``vmap`` are invalid
+    after the call.
+
+    Over NCCL, payloads and residuals stay on the device. Over MPI, only the payloads are copied to
+    the host. Gossip and parameter servers run the codec on the CPU, and ``error_decay`` does not
+    apply to the weights that they send.
     """
 
     reduction: ClassVar[Reduction] = Reduction.GATHER
     needs_feedback: ClassVar[bool] = True
     point_to_point: ClassVar[bool] = True
-    #: The factor, from 0 to 1, by which the residual is multiplied before it is added to the next
-    #: tensor. Declare it as a field to make it an option.
     error_decay: float = 1.0
+    """The factor, from 0 to 1, by which the residual is multiplied before its next use.
+
+    Declare it as a field to make it an option.
+    """
 
     @abstractmethod
     def payload_size(self, shape: tuple[int, ...]) -> int:
@@ -255,6 +288,8 @@ class AllReduced(Compressor):
         If a rank's gradient is not finite, its ``x`` is all NaN. That rank must still yield the
         same buffers, and ``out`` must become NaN on all ranks.
 
+        Integers cannot carry a NaN, so reduce a scale first and stop if it is not finite.
+
         Args:
             x: This rank's flat gradient, including its residual.
             out: Receives the estimate of the average over the ranks. It does not alias ``x``.
@@ -265,12 +300,16 @@ class AllReduced(Compressor):
 
 
 class Codec(Compressor):
-    """Base class for compressors that encode gradients as bytes, one shard at a time."""
+    """Base class for compressors that encode gradients as bytes, one shard at a time.
+
+    A ``Codec`` encodes shards of a bucket, whose boundaries are multiples of its attribute
+    ``align``, by default 1024. Set it to your block size, so that no block is split between shards.
+    """
 
     reduction: ClassVar[Reduction] = Reduction.TWO_PHASE
     point_to_point: ClassVar[bool] = True
-    #: Whether the sum is a vote, in which case the summing rank also encodes its own values.
     votes: ClassVar[bool] = False
+    """Whether the sum is a vote, in which case the summing rank also encodes its own values."""
 
     @property
     def align(self) -> int:
@@ -335,13 +374,21 @@ class FusedCodec(Codec):
 
 
 class Sparsifier(Compressor):
-    """Base class for compressors that send a subset of the entries in each step."""
+    """Base class for compressors that send a subset of the entries in each step.
+
+    A ``Sparsifier`` gets error feedback by default, which also keeps the error of any values that
+    it rounds. Its ``payload_bytes`` is 8 per entry; set ``fixed = False`` if the number of entries
+    depends on the data.
+    """
 
     reduction: ClassVar[Reduction] = Reduction.GATHER
     needs_feedback: ClassVar[bool] = True
     point_to_point: ClassVar[bool] = True
-    #: Whether the number of entries is known in advance. If not, the ranks exchange their counts.
     fixed: ClassVar[bool] = True
+    """Whether the number of entries is known in advance.
+
+    If not, the ranks exchange their counts.
+    """
 
     @abstractmethod
     def select(self, x: Floats, state: State, unit: Unit, step: Step) -> Sparse:

@@ -178,6 +178,10 @@ def image_folder(
 ) -> ImageFolder:
     """Open the images under ``folder/CLASS/...`` as a dataset that decodes them on demand.
 
+    All images are scaled to 8 bits. A file that cannot be decoded is replaced by the next image. If
+    the number of such files exceeds 10 plus 1% of all images, the dataset counts as corrupt, and
+    reading it raises an error.
+
     Args:
         folder: A directory with one subdirectory per class; their sorted names define the labels.
         size: Height and width of the returned images, in pixels.
@@ -186,7 +190,9 @@ def image_folder(
             shorter side.
         seed: The seed of the augmentation.
         workers: The number of decoding threads.
-        listing: The result of ``list_images``, from any rank. By default, it is called now.
+        listing: The result of ``list_images``, from any rank. By default, it is called now. To
+            number the classes of a validation set as in the training set, pass
+            ``listing=list_images("FOLDER/val", train.names)``.
 
     Returns:
         A dataset of float32 images of shape (3, size, size), with ImageNet's normalization.

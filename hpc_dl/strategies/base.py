@@ -50,7 +50,20 @@ class Setting(NamedTuple):
 
 @dataclass(frozen=True)
 class Strategy(ABC):
-    """Base class for the options of a strategy. Subclasses are frozen dataclasses."""
+    """Base class for the options of a strategy. Subclasses are frozen dataclasses.
+
+    A runner that derives from ``hpc_dl.strategies.periodic.Periodic`` keeps the global model in the
+    flat array ``common``, and handles compression, uneven steps and ``finish()``. It defines two
+    methods. ``due(steps)`` returns whether a round follows that many local steps.
+    ``merge(learned, weights)`` applies the average update ``learned`` to ``common``, and returns
+    this rank's new weights.
+
+    A strategy restarts with a new runner when the world size changes, when layers are frozen or
+    unfrozen, and when the script loads the optimizer state of another round. State that you add in
+    ``state_dict`` and ``load_state_dict`` is restored on an exact resume, but a restart resets it.
+    To keep an outer momentum across restarts, update it in place, and add it to the result of
+    ``global_state`` under the key ``"velocity"``.
+    """
 
     name: ClassVar[str]
     summary: ClassVar[str]

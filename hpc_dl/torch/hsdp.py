@@ -131,8 +131,14 @@ def shard_in_node(
     Collective: every rank must call it. It replaces the parameters, so create the optimizer
     afterwards; the ``step()`` of an earlier one raises an error.
 
+    For gradient accumulation, call ``model.set_requires_all_reduce(False)`` before all but the last
+    backward pass. Unused parameters are an error unless you call
+    ``model.set_reduce_scatter_unused_params(True)``.
+
     Args:
         model: the model, which is modified in place. ``fully_shard`` may already have been applied.
+            In that case, it must have been given ``mesh=hvd.node_mesh()["shard"]``. A model on the
+            ``meta`` device must be initialized identically on every node.
         compression: how gradients, or the updates of a strategy, are compressed between nodes, as
             for ``DistributedOptimizer``.
         mesh: the result of ``node_mesh``; by default a mesh of the physical nodes.

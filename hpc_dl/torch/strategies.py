@@ -315,6 +315,9 @@ class _StrategyOptimizer(SharedParamGroups):
         A rank that finishes early keeps communicating until all have finished. Afterwards all ranks
         have the same weights, and training may continue.
 
+        A round that ``finish()`` cuts short gets a proportional share of the outer momentum. If no
+        step has followed the last round, ``finish()`` gives all ranks the weights of rank 0.
+
         Args:
             model: Also average the batch normalization statistics of this model, which an optimizer
                 cannot see. Pass it on all ranks or on none.
@@ -367,6 +370,8 @@ class _StrategyOptimizer(SharedParamGroups):
         """Set the number of samples behind the next gradients, which is their weight in averages.
 
         Call it before ``backward()`` so that ``allreduce:weighted=true`` can overlap with backward.
+
+        Gossip and round robin weight all ranks equally.
         """
         session = self._strategy_session
         session.count_samples(number)
@@ -420,7 +425,12 @@ class _StrategyOptimizer(SharedParamGroups):
         return state
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Load a result of ``state_dict``; the global state takes effect in the next step."""
+        """Load a result of ``state_dict``; the global state takes effect in the next step.
+
+        Loading an optimizer state restarts the strategy from it, unless it is the state of the
+        current round, which then continues. Before the first step, weights that you set after
+        loading the optimizer replace its global model.
+        """
         added = _ON_SERVERS, _STEPS, _GLOBAL_STATE
         super().load_state_dict({key: x for key, x in state_dict.items() if key not in added})
         found = pop_global_state(dict(state_dict.get(_global_key(state_dict), {})))

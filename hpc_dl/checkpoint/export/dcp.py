@@ -220,6 +220,9 @@ def load_dcp(folder: str | Path, **things: object) -> None:
     Each rank reads only the chunks that overlap its shards, so the layout may differ from the one
     that saved. Collective: every rank must call it.
 
+    Nothing is unpickled, and parameter names are not translated. Compressed DCP checkpoints and
+    flattened optimizer states are refused.
+
     Args:
         folder: The directory, with states in the form of torch's ``get_state_dict``.
         **things: The objects, by their keys in the saved state; a nested state takes a dict. An

@@ -50,6 +50,24 @@ class Part(PerRank, Protocol):
 
     A large job prefetches the shards that ``state`` returns before the restore; any other block
     that ``load`` reads comes directly from the file system.
+
+    This object holds some rows of a table, and reads back those that it needs:
+
+    >>> from hpc_dl.arrays import TensorShard, read_box
+    >>> class Table:
+    ...     reads_parts = True
+    ...
+    ...     def state(self):
+    ...         return {"rows": TensorShard(self.rows, (self.first, 0), self.shape)}
+    ...
+    ...     def load(self, state):
+    ...         self.rows[:] = read_box(state["rows"], (self.first, 0), self.rows.shape)
+    ...
+    ...     def rank_state(self):
+    ...         return None
+    ...
+    ...     def load_rank_states(self, states, rank, size):
+    ...         pass
     """
 
     def state(self) -> Any:

@@ -216,7 +216,20 @@ class PackedDataset:
         window: int = 256,
         fixed: bool = False,
     ) -> Blocks:
-        """Return the ``blocks=`` argument for a ``ShardedSampler``, with read-ahead."""
+        """Return the ``blocks=`` argument for a ``ShardedSampler``, with read-ahead.
+
+        Use it instead of ``sampler`` for a pipeline, or in a script that uses only
+        ``torch.distributed``. ``nodes`` lists the node of each of the sampler's ranks.
+
+        On several nodes, such a sampler balances ``costs`` only within each node, fills a
+        ``budget`` less well, and refuses ``balance="speed"``, because the shards are assigned to
+        the nodes at the start of an epoch. To balance across nodes, declare all ``size`` ranks to
+        be on one node, with ``blocks=data.blocks([0] * size)``. Every node then reads from all
+        shards.
+
+        A sampler with ``blocks=`` can resume from the state of a plain sampler. The reverse works
+        only between epochs.
+        """
         shards = self.reader.shards
         fitting = BLOCK_BYTES * len(self) // max(1, sum(shard.bytes for shard in shards))
         block = max(1, min(BLOCK_SAMPLES, fitting))
@@ -239,6 +252,10 @@ class PackedDataset:
         **options: Any,
     ) -> ShardedSampler:
         """Return a sampler that gives each node its own shards. Every rank must call it.
+
+        In each epoch, it shuffles the shards and assigns them to the nodes. A node reads its shards
+        in blocks of 4 MiB, and mixes the samples within a window of blocks. The order of the
+        samples therefore depends on the nodes, but each sample is still used once.
 
         Args:
             batch_size: Batch size per rank. Omit it with ``budget``.

@@ -32,6 +32,10 @@ class CheckpointCallback(Callback):
 
     With ``on_divergence="rollback"``, ``fit`` returns to the last good checkpoint by itself, and
     drops the offending batches.
+
+    Lightning reads an ``IterableDataset`` again up to the saved batch, unless its loader has a
+    ``state_dict``. A ``ckpt_path`` that you pass to Lightning's ``fit`` applies to the first start
+    only.
     """
 
     def __init__(

@@ -37,6 +37,21 @@ def pipeline(
     device of ``example_inputs``. Language models of Transformers are split by the names of their
     modules, and other models by tracing their forward pass.
 
+    A language model with your own ``forward`` or hooks is traced too. A plain ``nn.Sequential`` is
+    traced once, and anything else once per input shape. In a traced model, ``forward`` runs on
+    every rank, and the layers of other stages return fake tensors there. A hook that only observes
+    runs on the rank where its tensors are real. To find out whether a hook only observes, hpc_dl
+    first calls it on random tensors.
+
+    A language model is refused if it uses LayerDrop, or if layers share keys and values across
+    stages. The key-value cache, ``attentions`` and ``router_logits`` in the output cannot be used.
+    For LoRA, apply ``peft.get_peft_model`` before the split.
+
+    Tied weights, such as an embedding that is also the output layer, are owned by the first stage.
+    A later stage that uses them receives a copy before each pass, and returns its gradient after
+    the step. That sends as much data as one all-reduce per step. Only weights of the first two
+    layers can be tied across stages.
+
     Args:
         model: the model, or a function that builds it. A model is modified in place and keeps only
             the parameters of this rank's stages. With a function, no rank ever allocates the full
@@ -46,9 +61,14 @@ def pipeline(
             that has been compiled is compiled layer by layer instead, with the same settings.
         split: the number of stages; or the names of the layers that start the second and later
             stages; or a function that picks these from the names of all layers. The default is one
-            stage per rank of the pipeline, and two with ``zbv``.
+            stage per rank of the pipeline, and two with ``zbv``. Stages are balanced by measured
+            time and memory, or for language models by size. A stage boundary cannot cut a skip
+            connection, as in a U-Net, or follow a layer whose output shape depends on its input's
+            values.
         microbatches: the number of micro-batches per batch.
-        schedule: ``gpipe``, ``1f1b``, ``interleaved``, ``zero-bubble`` or ``zbv``.
+        schedule: ``gpipe``, ``1f1b``, ``interleaved``, ``zero-bubble`` or ``zbv``. ``interleaved``
+            and ``zbv`` put several stages on each rank. FSDP works with ``1f1b``, ``gpipe`` and
+            ``interleaved``.
         example_inputs: a batch like those that ``step`` will receive.
         mesh: the result of ``hvd.mesh(pipeline=...)``. By default a pipeline has as many ranks as
             there are stages, and the remaining ranks are data-parallel replicas.

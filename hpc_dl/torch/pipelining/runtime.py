@@ -128,6 +128,22 @@ class Pipeline:
     ) -> torch.Tensor:
         """Run forward and backward on a batch, and accumulate the gradients.
 
+        The loss is that of this rank's replica. With the model's own loss, the replicas are
+        weighted by their numbers of labels, and with a ``loss_fn`` equally, as in DDP. If you pass
+        ``num_items_in_batch``, it must be the number of labels on all replicas divided by
+        ``mesh.data_size``.
+
+        In steps 1, 10, 100 and so on, the last stage checks the loss. It compares the average over
+        the micro-batches with the loss of their concatenation, and warns if they differ or cannot
+        be compared. The check waits for the device, and calls ``loss_fn`` a few more times. What
+        those calls change in variables and random number generators is undone, but what they print
+        or log is not. A sum that you divide by the average count of the micro-batches is exact, but
+        still causes the warning.
+
+        The load-balancing loss of a mixture of experts is that of the full batch, which costs one
+        more forward pass without gradients. A gradient that a layer injects with a custom autograd
+        function is added once per micro-batch.
+
         Args:
             x: the model's input: a tensor, a tuple of tensors, or a mapping of keyword inputs.
             target: the second argument of ``loss_fn``; the first is the model's output. It is split
