@@ -31,21 +31,20 @@ nav:
   - Survive faults:
       - checkpoints.md
       - recovery.md
-      - health.md
       - elastic.md
   - Compress:
       - slow-networks.md
-      - reference/extending.md
+      - plugins.md
   - Further topics:
       - data.md
       - large-models.md
-      - pipelines.md
       - compile.md
       - monitoring.md
   - Example programs:
       - repository/jobs/README.md
-      - fine-tuning.md
-      - science.md
+      - repository/jobs/fine-tuning.md
+      - repository/examples/science/README.md
+      - repository/examples/plugin/README.md
   - Reference:
       - Python API:
           - Public API: reference/api.md
@@ -73,7 +72,6 @@ nav:
       - reference/slurm.md
       - reference/snapshot.md
       - reference/resuming.md
-      - reference/sampler.md
       - reference/data-sources.md
       - reference/parallelism.md
       - reference/compression.md
@@ -86,6 +84,8 @@ nav:
       - contributing/internals.md
       - contributing/launching.md
       - contributing/process.md
+      - contributing/detection.md
+      - contributing/formats.md
       - repository/CHANGELOG.md
 
 validation:

@@ -22,7 +22,8 @@ pytestmark = [
 
 
 def documented():
-    page = (HERE.parents[1] / "docs" / "science.md").read_text().partition("## Works with")[2]
+    readme = HERE.parents[1] / "examples" / "science" / "README.md"
+    page = readme.read_text().partition("## Works with")[2]
     rows = [line.strip("| ").split(" | ") for line in page.splitlines() if line.startswith("| `")]
     return {
         (row[0].split("`")[1], column): result

@@ -22,7 +22,7 @@ from hpc_dl.cli import main
 
 ROOT = Path(__file__).parents[3]
 PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").rglob("*.md"))]
-PAGES += sorted(ROOT.glob("jobs/*.md"))
+PAGES += sorted([*ROOT.glob("jobs/*.md"), *ROOT.glob("examples/*/README.md")])
 #: Seconds for a launch, in which some thirty scripts may run in turn beside other tests.
 TIMEOUT = 600
 
@@ -80,6 +80,7 @@ SLOW = {
     "hpc-dl rehearse train.py",
     "hpc-dl launch -n 2 --elastic 1:2 examples/elastic/digits.py",
     "hpc-dl launch -n 4 --ddp-backend hpc_dl train.py",
+    "python -m pytest -q test_row_signs.py",
     "python -m pytest -q test_ternary.py",
 }
 

@@ -137,7 +137,7 @@ def test_a_broken_one_is_one_warning(site, name, tmp_path):
 
 
 def test_the_guide_shows_this_package():
-    guide = (ROOT / "docs" / "reference" / "extending.md").read_text()
+    guide = (EXAMPLE / "README.md").read_text()
     module = (EXAMPLE / "hpc_dl_ternary" / "__init__.py").read_text()
     code = module.split('"""\n\n', 1)[1]
     assert f"```python\n{code}```" in guide
