@@ -325,7 +325,8 @@ def _check_alone(report: RankReport, options: Options, path: Path | None) -> int
     if report.rank == 0 and "backend" not in options.ignored:
         click.echo(
             "preflight warning: the network is not tested and the nodes are not compared, because "
-            "neither torch, mpi4py nor Horovod is installed; run `pip install 'hpc_dl[mpi]'`"
+            "that needs torch or MPI; run `pip install 'hpc_dl[mpi]'`, and with parameter servers "
+            "pass --set preflight_comm=mpi"
         )
     findings = Findings([report.node], options.ignored)
     # This rank may see only its own GPU, and cannot know whether other nodes have the same fault.

@@ -128,7 +128,9 @@ def resolve(backend: Backend, on_gpus: bool, fault_tolerant: bool) -> Backend:
     if spec in ("tcp", "serial") or (fault_tolerant and spec == "auto"):
         # The communicator `tcp` needs the launcher's membership service. Gloo uses the same links.
         if not has_torch:
-            return Backend("mpi" if importlib.util.find_spec("mpi4py") else "", framework)
+            # The template `server`, which names `tcp`, runs srun without an MPI plugin.
+            has_mpi = backend.spec != "tcp" and importlib.util.find_spec("mpi4py")
+            return Backend("mpi" if has_mpi else "", framework)
         return Backend("torch" if spec == "auto" else "torch:backend=gloo", framework)
     if spec == "auto" and on_gpus:
         horovod, wanted = installed_horovod(), framework or "torch"

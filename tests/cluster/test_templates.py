@@ -53,6 +53,8 @@ def test_servers_have_nodes_of_their_own_and_a_rank_may_be_lost(
     assert done.returncode == 0, done.stderr + log
     assert "hpc-dl: started on h1,h[2-3]" in log
     assert "a world of 1 and servers (2,)" in log
+    # With PMIx, about one step in thirty that spans both components hangs or crashes in srun.
+    assert "srun --mpi=none" in (tmp_path / "run" / "job.sbatch").read_text()
 
 
 def test_ranks_run_inside_a_container(cluster: Cluster, tmp_path: Path) -> None:

@@ -58,7 +58,7 @@ export PATH='/home/me/my project/.venv/bin':$PATH
 [[ -x ${PATH%%:*}/python3 ]] || { echo "end the Python that submitted the job is missing from ${PATH%%:*}; name an environment with hpc-dl resume --set activate=DIRECTORY" >"$HPC_DL_OUTCOME"; exit 1; }
 
 unset SLURM_NTASKS SLURM_NPROCS  # these count only the servers, but srun would apply them to both components
-launch=(srun --mpi=pmix --kill-on-bad-exit=1 --wait=0 --cpus-per-task=8 --het-group=0-1 --gpu-bind=none)
+launch=(srun --mpi=none --kill-on-bad-exit=1 --wait=0 --cpus-per-task=8 --het-group=0-1 --gpu-bind=none)
 
 # After a hang or a device error, the supervisor runs this script again to check the GPUs.
 [[ -z $HPC_DL_CHECK_DEVICES ]] || exec "${launch[@]}" --het-group=1 sh -c 'python3 -m hpc_dl.health.devices || true'  # one faulty node must not end the step

@@ -377,3 +377,9 @@ def test_the_settings_of_the_preflight() -> None:
 def test_keras_on_jax_does_not_use_the_nccl_of_torch(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("KERAS_BACKEND", "jax")
     assert backend_of_source("import hpc_dl.keras as hvd; hvd.init()") == ("mpi", "numpy")
+
+
+def test_a_job_with_servers_never_falls_back_to_mpi(monkeypatch):
+    monkeypatch.setattr("importlib.util.find_spec", lambda name: name == "mpi4py" or None)
+    assert resolve(Backend("tcp"), on_gpus=False, fault_tolerant=False).spec == ""
+    assert resolve(Backend("mpi"), on_gpus=False, fault_tolerant=False).spec == "mpi"
