@@ -69,6 +69,7 @@ def step_time(workload: Callable[[bool], Workload], variant: str, tiny: bool) ->
     """Return the milliseconds of a training step in mixed precision."""
     torch.manual_seed(1)  # the same model on all ranks
     model, x, target = (each.to(hvd.device()) for each in workload(tiny))
+    x = x.roll(hvd.rank(), -1)  # Equal batches on all ranks would draw a warning.
     if variant == "DDP":
         model = nn.parallel.DistributedDataParallel(model, gradient_as_bucket_view=True)
     optimizer = torch.optim.SGD(model.parameters(), 0.01, momentum=0.9)

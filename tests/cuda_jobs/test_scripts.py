@@ -2,7 +2,9 @@
 
 import json
 import re
+import sys
 import tempfile
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -45,29 +47,67 @@ def test_a_script_of_the_manual(launch, tmp_path, script):
     assert contexts(tmp_path / "report") == [[0], [1]]
 
 
-@SLOW
-@pytest.mark.timeout(600, method="signal")  # so that the cluster is taken down
-@pytest.mark.needs("slurm")
-def test_the_quick_start_on_two_slurm_nodes(tmp_path, monkeypatch):
+@contextmanager
+def slurm(monkeypatch):
+    """Start a cluster, which inherits the current environment."""
     monkeypatch.syspath_prepend(ROOT / "tests/cluster")
     from slurm_cluster import Cluster
 
     monkeypatch.setenv("MOCK_GPU_COUNT", "8")  # as in the cluster's gres.conf
-    monkeypatch.setenv("MOCK_GPU_REPORT", str(tmp_path / "report"))
-    (tmp_path / "train.py").write_text(scripts("docs/quickstart.md")[0])
-    options = ("--site=generic-gpu", "--nodes=2", "--gpus-per-node=2", "--tasks-per-node=2")
     with tempfile.TemporaryDirectory(prefix="hpc-dl-slurm-") as folder:
         Path(folder).chmod(0o755)
         with Cluster(Path(folder), rough=1) as cluster:
-            done = cluster.hpc_dl(
-                tmp_path,
-                "submit",
-                "train.py",
-                *options,
-                "--cpus-per-task=1",
-                "--run-dir=run",
-                "--wait",
+            yield cluster
+
+
+@SLOW
+@pytest.mark.timeout(900, method="signal")
+@pytest.mark.needs("slurm")
+def test_the_gpu_report_goes_on_after_a_failed_check(tmp_path, monkeypatch):
+    with slurm(monkeypatch) as cluster:
+
+        def report(folder, **variables):
+            output = tmp_path / "report.txt"
+            command = ["sbatch", "--wait", f"--output={output}", "--cpus-per-task=1"]
+            command += [ROOT / "tools/check_gpus.sbatch", "tests/device/test_torch_optimizer.py"]
+            path = f"{Path(sys.executable).parent}:{cluster.environment['PATH']}"
+            done = cluster.run(
+                [*command, "-k", "frozen_parameters"],
+                folder=folder,
+                PATH=path,
+                TINY="1",
+                **variables,
             )
+            print(output.read_text())
+            return done.returncode, output.read_text()
+
+        code, text = report(ROOT)
+        assert (code, text.count("\npassed: ")) == (0, 5)
+        assert re.search(r"NCCL in device memory.* between two nodes", text)
+        assert len(re.findall(r"ms/step: .*DDP .*hpc_dl ", text)) == 2
+        assert re.search(r"\d+ passed", text)
+        assert "Warning" not in text
+
+        code, text = report(ROOT, SLURM_MPI_TYPE="missing")
+        assert code == 1
+        assert "FAILED: nodes and network (exit code 1)" in text
+        assert "passed: device tests" in text
+
+        code, text = report(tmp_path)
+        assert (code, "top of a clone" in text) == (2, True)
+
+
+@SLOW
+@pytest.mark.timeout(600, method="signal")  # so that the cluster is taken down
+@pytest.mark.needs("slurm")
+def test_the_quick_start_on_two_slurm_nodes(tmp_path, monkeypatch):
+    monkeypatch.setenv("MOCK_GPU_REPORT", str(tmp_path / "report"))
+    (tmp_path / "train.py").write_text(scripts("docs/quickstart.md")[0])
+    options = ("--site=generic-gpu", "--nodes=2", "--gpus-per-node=2", "--tasks-per-node=2")
+    with slurm(monkeypatch) as cluster:
+        done = cluster.hpc_dl(
+            tmp_path, "submit", "train.py", *options, "--cpus-per-task=1", "--run-dir=run", "--wait"
+        )
     log = (tmp_path / "run/job.log").read_text()
     assert done.returncode == 0, done.stderr + log
     assert "NCCL in device memory" in log, log
