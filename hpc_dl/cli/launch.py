@@ -344,7 +344,8 @@ def command(
 
     The common flags of torchrun and horovodrun are accepted too, as is `python` before the script.
 
-    Underscores can replace the dashes within those flags. --min-np, --max-np and
+    --no-python, --master-addr, --master-port, --rdzv-id and --start-timeout keep their meaning.
+    Underscores can replace the dashes within these flags. --min-np, --max-np and
     --host-discovery-script stand for --elastic and --discover, --timeline-filename for --timeline,
     and --mpi-args for --mpirun-arg. --network-interface selects the interface of NCCL, Gloo and
     Open MPI's TCP transport. These flags have no effect: --standalone, --rdzv-backend,
