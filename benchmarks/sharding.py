@@ -247,7 +247,7 @@ def goals(by_ranks: dict[int, dict[str, dict]]) -> Results:
 
 
 def tables(by_ranks: dict[int, dict[str, dict]], millions: int) -> list[Results]:
-    """Summarize the measurements; the first table is the one in docs/benchmarks.md."""
+    """Summarize the measurements; the first table is the one in benchmarks/README.md."""
     peers = dict.fromkeys(peer for results in by_ranks.values() for peer in results["seconds"])
     rows = []
     for peer in peers:
