@@ -36,7 +36,8 @@ bench-keras-overlap: .venv/stamp-all  ## gain from overlapping communication wit
 bench-overlap: mock-gpus  ## gradients sent during backward, and memory, eager and compiled, against DDP
 	$(ON_MOCK_GPUS) -m hpc_dl.cli launch -n 2 benchmarks/overlap.py
 
-bench-compiled: .venv/stamp-all  ## step time of a compiled transformer on two hosts, against DDP (root)
+bench-compiled: .venv/stamp-all  ## step and CPU time of a transformer on two hosts, eager and compiled, against DDP (root)
+	$(PYTHON) benchmarks/compiled.py --eager --rounds 15
 	$(PYTHON) benchmarks/compiled.py
 
 bench-scale: .venv/stamp-all  ## cost of each phase of a job at 64, 512 and 8,192 simulated ranks

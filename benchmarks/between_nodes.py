@@ -11,7 +11,8 @@ bytes that each host must send, divided by the bandwidth. With n hosts an all-re
 2 (n - 1) / n of the buffer for any number of ranks per host; the others send (n - 1) / n per rank.
 It is given for the rate of the link, and for the bandwidth that one message of the same bytes
 between two hosts reaches, headers of TCP included. Figures are medians with their quartiles, of
-the slowest rank.
+the slowest rank. They time the communicators alone, without the agreement and the wrappers that a
+call such as ``hvd.allreduce_`` adds.
 """
 
 import argparse
@@ -179,7 +180,7 @@ def main() -> None:
 
 def table(hosts: int, ranks: int, rate: str, results: Results) -> printing.Results:
     """Return the table for one number of hosts and ranks."""
-    title = f"{hosts} hosts of {ranks} rank{'s' * (ranks > 1)}, {rate}"
+    title = f"{hosts} hosts of {ranks} rank{'s' * (ranks > 1)}, {rate}: communicators alone"
     columns = ("exchange", f"{OURS}, ms", f"{TCP}, ms", f"{MPI4PY}, ms", "wire at the rate, ms")
     columns += ("as one message, ms", "mpi / rate", "mpi / message", "tcp / rate", "tcp / message")
     rows = []

@@ -1,17 +1,20 @@
 """Benchmark the step time of a compiled transformer on two hosts, beside compiled DDP.
 
-    python benchmarks/compiled.py [--rate 1gbit] [--rounds 5] [--tokens 512]
+    python benchmarks/compiled.py [--rate 1gbit] [--rounds 5] [--tokens 512] [--eager]
 
 The hosts are network namespaces of this machine (as root; hpc_dl/testing/hosts.py), with one rank
 and one core each. The model has 6 blocks of width 512, 20 million parameters in all, and Inductor
-compiles it as a whole. DDP runs over Gloo, with bucket views. The variants take turns, because a
-machine's speed drifts; times are medians, and each ratio is the median of those within a round.
+compiles it as a whole, unless ``--eager`` is given. DDP runs over Gloo, with bucket views.
+
+The variants take turns, because a machine's speed drifts. Figures are medians with their quartiles,
+and ratios are taken within a round. The CPU time of communication is given in two ways: as the
+extra time over a step without it, and as the time of the background threads, which varies less but
+omits the training thread's hooks and copies. Both are means over the ranks.
 """
 
 import argparse
 import json
 import os
-import statistics
 import sys
 import tempfile
 import time
@@ -20,6 +23,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import torch
 from printing import Results, show
 from torch import nn
@@ -70,15 +74,15 @@ def transformer() -> nn.Module:
     return model
 
 
-def prepare(variant: str, count: int) -> Callable[[], float]:
-    """Compile a new model, and return a function that trains it on ``count`` tokens."""
+def prepare(variant: str, count: int, eager: bool) -> Callable[[], float]:
+    """Build a new model, and return a function that trains it on ``count`` tokens."""
     model = transformer()
     optimizer: Any = torch.optim.SGD(model.parameters(), lr=0.01)
     if variant == DDP:
         model = nn.parallel.DistributedDataParallel(model, gradient_as_bucket_view=True)
     elif variant != ALONE:
         optimizer = hvd.DistributedOptimizer(optimizer, model.named_parameters())
-    compiled = torch.compile(model)
+    compiled = model if eager else torch.compile(model)
     data = torch.Generator().manual_seed(hvd.rank())
     tokens = torch.randint(WORDS, (count // LENGTH, LENGTH + 1), generator=data)
 
@@ -94,8 +98,19 @@ def prepare(variant: str, count: int) -> Callable[[], float]:
         for _ in range(WARM):
             step()
     if hvd.rank() == 0:
-        print(f"{variant}: compiled in {time.perf_counter() - begin:.0f} s", flush=True)
+        print(f"{variant}: warmed up in {time.perf_counter() - begin:.0f} s", flush=True)
     return step
+
+
+def clocks() -> np.ndarray:
+    """Return the wall time, and the CPU times of the process and of this thread."""
+    return np.array([time.perf_counter(), time.process_time(), time.thread_time()])
+
+
+def spread(values: np.ndarray, digits: int) -> str:
+    """Format the median and the quartiles."""
+    low, middle, high = (f"{x:.{digits}f}" for x in np.percentile(values, (25, 50, 75)))
+    return f"{middle} ({low}-{high})"
 
 
 def rank_main(options: argparse.Namespace) -> None:
@@ -106,20 +121,23 @@ def rank_main(options: argparse.Namespace) -> None:
         os.sched_setaffinity(int(thread), {cores[hvd.rank() % len(cores)]})
     os.environ.update(MASTER_ADDR=options.address, MASTER_PORT="29517", GLOO_SOCKET_IFNAME="eth0")
     torch.distributed.init_process_group("gloo", rank=hvd.rank(), world_size=hvd.size())
-    steps = {variant: prepare(variant, options.tokens) for variant in (DDP, OURS, UNSPLIT, ALONE)}
-    seconds, cpu = ({variant: list[float]() for variant in steps} for _ in range(2))
+    variants = (DDP, OURS, ALONE) if options.eager else (DDP, OURS, UNSPLIT, ALONE)
+    steps = {variant: prepare(variant, options.tokens, options.eager) for variant in variants}
+    seconds, cpu, background = ({variant: list[float]() for variant in steps} for _ in range(3))
     losses = {}
     for _ in range(options.rounds):
         for variant, step in steps.items():
             hvd.barrier()
-            begin, used = time.perf_counter(), time.process_time()
+            begin = clocks()
             for _ in range(STEPS):
                 losses[variant] = step()
-            cpu[variant].append((time.process_time() - used) / STEPS)
-            seconds[variant].append(max(hvd.allgather_object(time.perf_counter() - begin)) / STEPS)
+            wall, process, thread = np.transpose(hvd.allgather_object(clocks() - begin)) / STEPS
+            seconds[variant].append(wall.max())
+            cpu[variant].append(process.mean())
+            background[variant].append((process - thread).mean())
     torch.distributed.destroy_process_group()
     if hvd.rank() == 0:
-        options.out.write_text(json.dumps([seconds, cpu, losses]))
+        options.out.write_text(json.dumps([seconds, cpu, background, losses]))
 
 
 def main() -> None:
@@ -128,6 +146,7 @@ def main() -> None:
     parser.add_argument("--rate", default="1gbit", help="link rate (default: %(default)s)")
     parser.add_argument("--rounds", type=int, default=5, help="turns of each variant")
     parser.add_argument("--tokens", type=int, default=512, help="tokens per rank and step")
+    parser.add_argument("--eager", action="store_true", help="do not compile the model")
     parser.add_argument("--address", help=argparse.SUPPRESS)
     parser.add_argument("--out", type=Path, help=argparse.SUPPRESS)
     options = parser.parse_args()
@@ -145,16 +164,17 @@ def main() -> None:
         )
         if code := launch(request, sys.stdout.buffer, sys.stderr.buffer).code:
             sys.exit(code)
-        seconds, cpu, losses = json.loads(out.read_text())
+        seconds, cpu, background, losses = json.loads(out.read_text())
+    extra = {variant: np.subtract(used, cpu[ALONE]) for variant, used in cpu.items()}
+    figures = {"step": seconds, "extra CPU": extra, "background CPU": background}
     rows = []
-    for variant, times in seconds.items():
-        ratios = [own / peer for own, peer in zip(times, seconds[DDP], strict=True)]
-        ratio = f"{statistics.median(ratios):.2f} ({min(ratios):.2f}-{max(ratios):.2f})"
-        loss = "" if variant == ALONE else f"{losses[variant]:.4f}"
-        wall, used = (f"{statistics.median(x) * 1e3:.0f}" for x in (times, cpu[variant]))
-        rows.append([variant, wall, ratio, used, loss])
-    title = f"a compiled transformer, {options.tokens} tokens per rank, links of {options.rate}"
-    show(Results(title, ("", "ms/step", "of DDP's (range)", "CPU, ms/step", "last loss"), rows))
+    for name, times in figures.items():
+        rows.append([f"{name}, ms", *(spread(np.multiply(x, 1e3), 0) for x in times.values())])
+        rows.append(["  of DDP's", *(spread(np.divide(x, times[DDP]), 2) for x in times.values())])
+    rows.append(["last loss", *("" if name == ALONE else f"{x:.4f}" for name, x in losses.items())])
+    model = "an eager transformer" if options.eager else "a compiled transformer"
+    title = f"{model}, {options.tokens} tokens per rank, links of {options.rate}"
+    show(Results(title, ("", *seconds), rows))
 
 
 if __name__ == "__main__":
