@@ -7,9 +7,11 @@ which with three ranks makes nodes of different size.
 import gc
 import re
 import time
+import weakref
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import ClassVar
 
 import numpy as np
@@ -257,6 +259,95 @@ def test_last_pieces_between_nodes(
         want = sum((np.arange(length) + rank) % 5 for rank in range(comm.size))
         np.testing.assert_array_equal(x, want)
     comm.close()
+
+
+@pytest.mark.parametrize("dtype", [np.float16, np.float32])
+def test_slow_links_take_fewer_rounds_of_eager_messages(dtype, monkeypatch):
+    """The sums have the same bits, so a result does not depend on the timing of the links."""
+    from mpi4py import MPI
+
+    from hpc_dl.comm.mpi import internode_allreduce, pairwise
+
+    if not 2 <= MPI.COMM_WORLD.size <= 5:
+        pytest.skip("chunks hold several messages only on 2 to 5 nodes")
+    sizes, rounds, take = [], Counter(), pairwise.Turns.take
+
+    class Recording(MPI.Intracomm):
+        def Isend(self, data, *address):  # noqa: N802
+            sizes.append(data.nbytes)
+            return super().Isend(data, *address)
+
+    def counted_take(*args):
+        rounds[speed.slow] += 1
+        take(*args)
+
+    monkeypatch.setattr(pairwise.Turns, "take", counted_take)
+    monkeypatch.setattr(internode_allreduce, "TIMED", 1)
+    monkeypatch.setattr(internode_allreduce, "FAST_BYTES", np.inf)
+    comm = Recording(MPI.COMM_WORLD.Dup())
+    speed = internode_allreduce.LinkSpeed(comm)
+    first = np.random.default_rng(comm.rank).normal(size=2 * MB + 1).astype(dtype)
+    second = first.copy()
+    for x in (first, second):
+        internode_allreduce.allreduce(comm, speed, [x], Op.SUM, between=1 / 3)
+    comm.Free()
+    np.testing.assert_array_equal(first, second)
+    assert max(sizes) == pairwise.PIECE_BYTES
+    assert 0 < rounds[True] < 0.6 * rounds[False]
+
+
+WAITS = {
+    "barrier": lambda comm: comm.barrier(),
+    "agreement": lambda comm: comm.allgather_into_array(np.ones(2, np.int64)),
+    "agreement of many": lambda comm: comm.allreduce(np.ones(2, np.int64), Op.MAX),
+    "all-reduce": lambda comm: comm.allreduce(np.ones(32 * KB, np.float32)),
+}
+
+
+def replace_sleep(monkeypatch, sleep, clock=time.perf_counter):
+    stand_in = SimpleNamespace(sleep=sleep, perf_counter=clock)
+    monkeypatch.setattr("hpc_dl.comm.mpi.waiting.time", stand_in)
+
+
+@pytest.mark.parametrize("call", WAITS)
+def test_a_blocking_call_sleeps_until_a_late_node_arrives(call, monkeypatch):
+    comm, _ = make("mpi:node_size=1")
+    if call == "agreement of many":
+        monkeypatch.setattr("hpc_dl.comm.mpi.communicator.FEW_RANKS", 1)
+    sent, asleep = [], np.ones(1)
+    if comm.rank == 0:
+        replace_sleep(monkeypatch, lambda _: sent or sent.append(comm.isend(asleep, 1)))
+    elif comm.rank == 1:
+        assert wait_until(lambda: comm.iprobe(0), 30)
+        comm.recv(asleep, 0)
+    WAITS[call](comm)
+    for message in sent:
+        message.wait()
+    comm.close()
+
+
+@pytest.mark.parametrize(("hops", "want"), [(1, [1e-4, 1e-3, 2e-3]), (10, [1e-4, 2e-3])])
+def test_sleeps_are_a_fraction_of_the_wait(hops, want, monkeypatch):
+    """A signal handler then ends the wait, and the buffer stays valid for the late message."""
+    from mpi4py import MPI
+
+    from hpc_dl.comm.mpi import waiting
+
+    def clock():
+        yield from (3e-4, 8e-4, 8e-3, 60.0)
+        raise KeyboardInterrupt
+
+    slept, x = [], np.zeros(1)
+    replace_sleep(monkeypatch, slept.append, clock().__next__)
+    with pytest.raises(KeyboardInterrupt):
+        waiting.wait_with_backoff([MPI.COMM_SELF.Irecv(x, 0)], 0.0, 2e-3, hops)
+    assert slept == pytest.approx(want)
+    buffer = weakref.ref(x)
+    del x
+    gc.collect()
+    assert buffer() is not None
+    MPI.COMM_SELF.Send(np.ones(1), 0)
+    waiting.abandoned.pop().Wait()
 
 
 def test_messages_do_not_pile_up_at_a_late_rank() -> None:

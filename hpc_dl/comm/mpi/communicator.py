@@ -24,7 +24,7 @@ from hpc_dl.comm.mpi.internode_allreduce import LinkSpeed
 from hpc_dl.comm.mpi.large_count import as_bytes
 from hpc_dl.comm.mpi.library import MPI
 from hpc_dl.comm.mpi.native_allreduce import MPI_OPS, mpi_reduces
-from hpc_dl.comm.mpi.waiting import wait_beside_training
+from hpc_dl.comm.mpi.waiting import abandoned, wait_beside_training, wait_with_backoff
 from hpc_dl.comm.protocol import ANY, FEW_RANKS, Array, Op, Status, Work
 from hpc_dl.comm.shm import memory as node_memory
 from hpc_dl.comm.shm.collectives import SMALL_BYTES, STAGE_BYTES, NodeCollectives
@@ -39,6 +39,8 @@ from hpc_dl.errors import OptionError, UnsupportedError
 SMALLEST_BYTES = 8 * 1024
 #: Size of each rank's staging area in multi-node jobs, where every chunk pays a network latency.
 STAGE_BYTES_BETWEEN_NODES = 16 << 20
+#: The longest sleep in seconds while waiting for a late rank on another node.
+_LATE_RANK_SLEEP = 1e-3
 
 # Attribute lookups are a measurable part of a small sum.
 _SUM, _IN_PLACE, _MPI_SUM = Op.SUM, MPI.IN_PLACE, MPI.SUM
@@ -90,7 +92,6 @@ class MpiCommunicator(QuickSums, ThroughHost):
         )
         self._one_rank_nodes = bool(sizes.max() == 1)
         self._one_node = bool(sizes.min() == comm.size)
-        self._one_large_node = self._one_node and comm.size > FEW_RANKS
         # Keeps the messages of inter-node collectives apart from the user's.
         self._pairs = None if self._one_node else self._comm.Dup()
         self.eager_bytes = 0 if self._one_node else pairwise.PIECE_BYTES
@@ -135,9 +136,14 @@ class MpiCommunicator(QuickSums, ThroughHost):
             self._quick_sum(flat)
             scale_in_place(flat, scale)
         elif flat.nbytes <= SMALL_BYTES and mpi_reduces(flat, op):
-            if self._one_large_node and op is Op.MAX:
+            if self.size > FEW_RANKS and op is Op.MAX:
                 # Agreements of many ranks take this path, and wait here for the slowest rank.
-                wait_beside_training(self._comm.Iallreduce(_IN_PLACE, flat, MPI.MAX))
+                request = self._comm.Iallreduce(_IN_PLACE, flat, MPI.MAX)
+                try:
+                    self._wait(request, hops=2 * self.size.bit_length())  # up and down a tree
+                except BaseException:
+                    abandoned.append(flat)  # Unlike other requests, this one does not refer to it.
+                    raise
             else:
                 self._mpi_allreduce(flat, op)
             scale_in_place(flat, scale)
@@ -200,15 +206,26 @@ class MpiCommunicator(QuickSums, ThroughHost):
     def _allgather_into_array(self, row: Array) -> Array:
         table = np.empty((self.size, len(row)), row.dtype)
         buffers = [row, row.nbytes, MPI.BYTE], [table, row.nbytes, MPI.BYTE]
-        # Ranks wait here for the slowest. Between nodes a sleep would delay each of many hops.
-        if self.local_size == self.size:
-            wait_beside_training(self._comm.Iallgather(*buffers))
+        # Ranks wait here for the slowest. Open MPI's nonblocking all-gather sends a message
+        # between every pair of ranks, which is too many for a large job.
+        if self.local_size == self.size or self.size <= FEW_RANKS:
+            self._wait(self._comm.Iallgather(*buffers), hops=1)
         else:
             self._comm.Allgather(*buffers)
         return table
 
     def _barrier(self) -> None:
-        self._comm.Barrier()
+        if self._one_node:
+            self._comm.Barrier()
+        else:
+            self._wait(self._comm.Ibarrier(), hops=self.size.bit_length())
+
+    def _wait(self, request: MPI.Request, hops: int) -> None:
+        """Wait for a small collective, whose messages are relayed at most ``hops`` times."""
+        if self.local_size == self.size:
+            wait_beside_training(request)
+        else:
+            wait_with_backoff([request], time.perf_counter(), _LATE_RANK_SLEEP, hops)
 
     # --- device tensors -----------------------------------------------------------
 

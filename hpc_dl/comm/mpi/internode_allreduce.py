@@ -29,6 +29,9 @@ FEW = 32
 SEGMENT_BYTES = 256 * 1024
 #: On fast links: the maximum bytes per chunk and per round, and the exchanges in flight.
 LARGE_PIECE_BYTES, ROUND_BYTES, LARGE_UNDER_WAY = 1 << 20, 8 << 20, 16
+#: On slow links: the messages per round, the fewest exchanges in flight, and the longest sleep
+#: between polls in seconds, which is less than the messages in flight take at 1 Gbit/s.
+ROUND_MESSAGES, SLOW_UNDER_WAY, SLOW_SLEEP = 8, 2, 2e-3
 #: Bytes/s per rank above which a link counts as fast, slightly more than 1 Gbit/s.
 FAST_BYTES = 150e6
 #: The number of all-reduces that are timed, and their minimum size.
@@ -38,18 +41,23 @@ TIMED, TIMED_BYTES = 8, 4 << 20
 class LinkSpeed:
     """Classifies the links between a communicator's ranks as fast or slow.
 
-    On slow links, small chunks keep all links busy. On fast links the CPU is the bottleneck, and
-    large chunks relieve it: they need fewer calls, and MPI sends them without the copy that it
-    makes of small messages.
+    On slow links, small messages keep all links busy, because MPI sends them without a handshake.
+    On fast links the CPU is the bottleneck, and large messages relieve it: they need fewer calls,
+    and MPI sends them without the copy that it makes of small ones.
     """
 
     def __init__(self, comm: MPI.Comm):
         self._comm, self._timed = comm, 0
         self.fast = False
 
+    @property
+    def slow(self) -> bool:
+        """Whether the timing has ended without a fast all-reduce."""
+        return self._timed == TIMED and not self.fast
+
     def record(self, nbytes: int, seconds: float) -> None:
         """Update the estimate from one of the first large all-reduces. Collective."""
-        if self.fast or self._timed == TIMED or nbytes < TIMED_BYTES:
+        if self.fast or self.slow or nbytes < TIMED_BYTES:
             return
         self._timed += 1
         sent = 2 * nbytes * (self._comm.size - 1) / self._comm.size
@@ -88,7 +96,7 @@ def allreduce(
     native = prefers_native and native_allreduce.supports(flat, op)
     if not native and flat.nbytes > SMALL_BYTES and (comm.size <= FEW or is_half(flat.dtype)):
         start = time.perf_counter()
-        allreduce_by_shares(comm, views, op, inside, between, speed.fast)
+        allreduce_by_shares(comm, views, op, inside, between, speed.fast, speed.slow)
         speed.record(flat.nbytes, time.perf_counter() - start)
         return
     if len(views) > 1 or inside != 1.0:
@@ -113,19 +121,26 @@ def allreduce_by_shares(
     inside: float = 1.0,
     between: float = 1.0,
     fast: bool = False,
+    slow: bool = False,
 ) -> None:
     """Implement ``allreduce`` with each node reducing one shard.
 
     Args:
-        fast: Whether the links are fast; see ``LinkSpeed``.
+        fast, slow: What is known about the links; see ``LinkSpeed``.
     """
     piece_bytes, under_way = PIECE_BYTES, UNDER_WAY
+    begin = partial(Turns, comm)
     if fast:
         # Use at least two chunks, so that one is reduced while the other is in flight.
         share_bytes = -(-len(views[0]) // comm.size) * views[0].itemsize
         large = min(LARGE_PIECE_BYTES, ROUND_BYTES // comm.size, share_bytes // 2)
         piece_bytes, under_way = max(large, PIECE_BYTES), LARGE_UNDER_WAY
-    begin = partial(Turns, comm)
+    elif slow:
+        # Every round costs Python calls, so with few peers a chunk holds several messages. With
+        # many peers, such bursts would collide at the receivers.
+        messages = max(ROUND_MESSAGES // (comm.size - 1), 1)
+        piece_bytes, under_way = messages * PIECE_BYTES, max(UNDER_WAY // messages, SLOW_UNDER_WAY)
+        begin = partial(begin, message_bytes=PIECE_BYTES, longest_sleep=SLOW_SLEEP)
     sizes = piece_bytes, under_way
     by_shares(begin, comm.rank, comm.size, views, op, inside, between, *sizes)
 

@@ -10,6 +10,7 @@ ranks is late. So a fixed number of turns is kept in flight.
 Every turn costs Python calls, so above ``MAX_RANKS`` ranks the MPI library's collectives take over.
 """
 
+import time
 from collections import deque
 from collections.abc import Sequence
 
@@ -18,7 +19,7 @@ from numpy.typing import NDArray
 
 from hpc_dl.comm.mpi import large_count
 from hpc_dl.comm.mpi.library import MPI
-from hpc_dl.comm.mpi.waiting import wait_beside_training
+from hpc_dl.comm.mpi.waiting import abandoned, wait_with_backoff
 from hpc_dl.comm.protocol import Array
 
 #: Chunk size. Including its header, a chunk stays below Open MPI's eager limit of 64 KB for TCP.
@@ -26,6 +27,8 @@ PIECE_BYTES = 60 * 1024
 #: Turns in flight: enough for links with a large bandwidth-delay product, and for ranks that are
 #: occasionally descheduled.
 UNDER_WAY = 8
+#: The longest sleep between polls in seconds, unless the links are known to be slow.
+LONGEST_SLEEP = 2.5e-4
 #: From this size, an inter-node all-gather is bound by bandwidth rather than latency.
 LARGE_BYTES = 64 * 1024
 #: Maximum number of ranks for the pairwise exchange.
@@ -123,38 +126,54 @@ def alltoall(comm: MPI.Comm, outgoing: Sequence[Array], incoming: Sequence[Array
 class Turns:
     """The pairwise exchanges of one collective. All ranks take the same turns in the same order."""
 
-    def __init__(self, comm: MPI.Comm, tag: int = 0, most: int = UNDER_WAY):
+    def __init__(
+        self,
+        comm: MPI.Comm,
+        tag: int = 0,
+        most: int = UNDER_WAY,
+        message_bytes: int = large_count.MAX_COUNT,
+        longest_sleep: float = LONGEST_SLEEP,
+    ):
         """Use ``comm``, on which no other message may have this tag.
 
         Args:
             most: Maximum number of turns in flight.
+            message_bytes: A larger chunk is split into messages of this size.
+            longest_sleep: Maximum seconds between polls.
         """
         self._comm, self._tag, self._most = comm, tag, most
+        self._message_bytes, self._longest_sleep = message_bytes, longest_sleep
+        self._began = time.perf_counter()
         self._under_way: deque[list[MPI.Request]] = deque()
+
+    def __del__(self) -> None:
+        for turn in self._under_way:  # only after an exception
+            abandoned.extend(turn)
 
     def take(self, outgoing: Sequence[Array], incoming: Sequence[Array]) -> None:
         """Exchange one chunk with every other rank; return when only the last few are in flight.
 
         Args:
-            outgoing: Contiguous chunks, by rank. They must not be modified until their turn
+            outgoing: Contiguous 1-D chunks, by rank. They must not be modified until their turn
                 completes.
             incoming: Receive buffers of the exact sizes, by rank. An empty one needs no message.
         """
-        comm = self._comm
+        comm, tag = self._comm, self._tag
         for shift in range(1, comm.size):
             self.end(self._most - 1)
             dest, source = (comm.rank + shift) % comm.size, (comm.rank - shift) % comm.size
+            turn = [comm.Irecv(part, source, tag) for part in self._messages(incoming[source])]
             # A turn without a receive uses a synchronous send. Standard sends complete early, and
             # would pile up at a late rank.
-            turn, send = [], comm.Issend
-            if nbytes := incoming[source].nbytes:
-                turn.append(comm.Irecv([incoming[source], nbytes, MPI.BYTE], source, self._tag))
-                send = comm.Isend
-            if nbytes := outgoing[dest].nbytes:
-                turn.append(send([outgoing[dest], nbytes, MPI.BYTE], dest, self._tag))
+            send = comm.Isend if turn else comm.Issend
+            turn += [send(part, dest, tag) for part in self._messages(outgoing[dest])]
             self._under_way.append(turn)
+
+    def _messages(self, chunk: Array) -> list[memoryview]:
+        data, step = chunk.view(np.uint8).data, self._message_bytes
+        return [data[start : start + step] for start in range(0, len(data), step)]
 
     def end(self, pending: int = 0) -> None:
         """Wait until at most the last ``pending`` turns are in flight."""
         while len(self._under_way) > pending:
-            wait_beside_training(*self._under_way.popleft())
+            wait_with_backoff(self._under_way.popleft(), self._began, self._longest_sleep)
