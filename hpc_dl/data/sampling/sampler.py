@@ -104,17 +104,27 @@ class ShardedSampler:
                 the world size changes. Use `batches`, and multiply the loss by `weight`.
             balance: ``"speed"`` gives faster ranks a larger share of each global batch. Limits can
                 be added, as in ``"speed:multiple_of=8,smallest=8,largest=96"``. Use `batches`, and
-                multiply the loss by `weight`.
+                multiply the loss by `weight`. The ranks compare their speeds every 4 to 96 steps,
+                and on GPUs each comparison makes the host wait for the device once. The batches
+                stay equal unless rebalancing would shorten the step by at least 5%. A resumed job
+                starts from equal batches again.
             blocks: Shard layout of the dataset. Each node then reads its own shards block by block,
                 and the order also depends on the nodes. ``PackedDataset.sampler`` sets this.
             costs: The cost of each sample, such as its number of atoms or tokens. Each global batch
                 is dealt so that the ranks' totals are nearly equal; with ``blocks``, within each
-                node. Use `batches`, and multiply the loss by `weight`. The array is not copied.
-                If the sampler shards over all ranks of the job, they compare their costs, so
-                every rank must create it.
+                node. Use `batches`, and multiply the loss by `weight`. The array is not copied. If
+                the sampler shards over all ranks of the job, they compare their costs, so every
+                rank must create it. Otherwise, as for the replicas of a pipeline, they are not
+                compared. A resumed run may add or omit the costs. They do not guarantee the equal
+                micro-batches that a pipeline needs.
             budget: The largest total of ``costs`` in a rank's batch. Each step then takes as many
                 samples as fit, and all ranks take equally many steps. `steps`, `step` and the
-                length of a loader have to cut the whole epoch into batches when first used.
+                length of a loader have to cut the whole epoch into batches when first used. That
+                takes minutes for 100 million samples, and ``tqdm(loader)`` asks for the length. A
+                resumed run may change the budget. The last step of an epoch may lack a sample for
+                some ranks if a sample costs over half of the budget, with ``blocks`` on several
+                nodes, or after a resume on more ranks than there are samples left. ``remainder``
+                then applies: with ``"uneven"``, those ranks repeat a sample with a ``weight`` of 0.
 
         Raises:
             OptionError: A number is out of range, options conflict, the limits of ``balance``
