@@ -52,7 +52,7 @@ class Reduction(StrEnum):
     TWO_PHASE = "two-phase"
     """All-to-all of encoded shards, float32 sum, and all-gather of encoded sums."""
     GATHER = "gather"
-    """All-gather of selected entries or encoded tensors, or two phases among more ranks."""
+    """All-gather of encoded tensors or selected entries; many entries take two phases."""
 
 
 class Segment(NamedTuple):
@@ -211,10 +211,13 @@ class Compressor(ABC):
 class TensorCodec(Compressor):
     """Base class for compressors in plain torch, which run on the device of the gradients.
 
-    Each parameter is encoded to a number of bytes that depends only on its shape. A few ranks
-    all-gather the payloads. More ranks exchange them in two phases, for which parameters are sliced
-    along their first dimension. The difference between a tensor and its decoded payload is the
-    residual of error feedback.
+    Each parameter is encoded to a number of bytes that depends only on its shape. The ranks
+    all-gather the payloads. The difference between a tensor and its decoded payload is the residual
+    of error feedback.
+
+    With ``reduction = Reduction.TWO_PHASE``, traffic stops growing from five ranks on: parameters
+    are sliced along their first dimension, and the mean of each slice is encoded again. That suits
+    quantizers, but a codec that selects entries can then train much worse.
 
     Nothing waits for the device unless the codec does, for example with ``item()`` or
     ``nonzero()``. Parameters without elements are never passed to it.

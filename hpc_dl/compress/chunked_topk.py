@@ -11,7 +11,7 @@ from typing import ClassVar
 
 import torch
 
-from hpc_dl.compress.base import TensorCodec
+from hpc_dl.compress.base import Reduction, TensorCodec
 from hpc_dl.compress.device.base import blocks_of, pack_bits, unpack_bits
 from hpc_dl.errors import OptionError
 
@@ -25,6 +25,7 @@ class ChunkedTopK(TensorCodec):
 
     name: ClassVar[str] = "chunked_topk"
     summary: ClassVar[str] = "the largest entries of each chunk, quantized, with packed indices"
+    reduction: ClassVar[Reduction] = Reduction.TWO_PHASE
     density: float = 1 / 16
     chunk: int = 4096
     bits: int = 2

@@ -8,7 +8,7 @@ import numpy as np
 
 from hpc_dl.comm import Communicator
 from hpc_dl.comm.streams import is_resident
-from hpc_dl.compress import Compressor, Segment, TensorCodec, Unit, make
+from hpc_dl.compress import Compressor, Reduction, Segment, TensorCodec, Unit, make
 from hpc_dl.sync.bucket_compression import compression_unit
 from hpc_dl.sync.exchange.volume import bytes_per_rank
 from hpc_dl.sync.reducer import Reducer
@@ -92,7 +92,9 @@ def low_ratio_warning(
     if isinstance(compressor, TensorCodec):
         from hpc_dl.compress.device.tensor_codec import is_immutable  # loads torch
 
-        if not is_immutable(compressor):
+        if compressor.reduction != Reduction.TWO_PHASE:
+            remedy += ". Or give the codec `reduction = Reduction.TWO_PHASE`, and compare the loss"
+        elif not is_immutable(compressor):
             remedy += ". Or make the codec a frozen dataclass without state, to allow two phases"
     megabytes = 4e-6 * sum(unit.size for unit in units)
     return (

@@ -1,4 +1,4 @@
-"""Exchanges of a ``TensorCodec``: an all-gather among a few ranks, and two phases among more.
+"""Exchanges of a ``TensorCodec``: an all-gather, or two phases if the codec allows them.
 
 In two phases, each rank receives all payloads of one shard, and encodes their mean with a server
 residual, as in ``two_phase``. Either way, the last collective is an all-gather with a byte that
@@ -89,13 +89,6 @@ class TensorCodecExchange(ShardedExchange):
         if not self._two_phases:
             self._make_shards(summed=False)
             return
-        if type(self._codec) is not ChunkedTopK:
-            warn_once(
-                rank,
-                f"on {self.comm.size} ranks, {type(self._codec).__name__} also encodes the mean of "
-                "the gradients. A codec that drops entries can then train much worse, especially "
-                "without error feedback; compare the loss with that on four ranks",
-            )
         self._set_shards(list(pairwise(layout.value_bounds)))
         self._shard = _MessageCodec(kernels, layout.runs_of(rank), self._hi - self._lo)
         self._own_bytes = slice(*layout.byte_bounds[rank : rank + 2])

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from hpc_dl.compress import TensorCodec, Unit
+from hpc_dl.compress import Reduction, TensorCodec, Unit
 from hpc_dl.compress.chunked_topk import ChunkedTopK
 from hpc_dl.compress.device.tensor_codec import is_immutable
 from hpc_dl.sync.exchange.two_phase import prefers_two_phases
@@ -72,7 +72,7 @@ def choose_layout(codec: TensorCodec, unit: Unit, size: int, can_slice: bool = T
     """
     whole = list(_cut(codec, unit, unit.size))
     gathered = Layout(whole, (size - 1) * (sum(run.nbytes for run in whole) + 1), [], [])
-    if not whole or not is_immutable(codec):
+    if not whole or codec.reduction != Reduction.TWO_PHASE or not is_immutable(codec):
         return gathered
     if not prefers_two_phases(gathered.sent, 2 * gathered.sent / size):
         return gathered  # Not even equal shards would save enough.

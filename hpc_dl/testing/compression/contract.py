@@ -67,7 +67,7 @@ class ContractConformance(Suite):
             AllReduced: SUMMED,
             Codec: {Reduction.TWO_PHASE},
             Sparsifier: {Reduction.GATHER},
-            TensorCodec: {Reduction.GATHER},
+            TensorCodec: {Reduction.GATHER, Reduction.TWO_PHASE},
         }
         (kind,) = [kind for kind in wanted if isinstance(compressor, kind)]
         assert compressor.reduction in wanted[kind]

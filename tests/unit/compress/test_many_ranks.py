@@ -12,7 +12,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from hpc_dl.comm import Op
 from hpc_dl.comm.base import warn_once
-from hpc_dl.compress import TensorCodec, make
+from hpc_dl.compress import Reduction, TensorCodec, make
 from hpc_dl.compress.chunked_topk import ChunkedTopK
 from hpc_dl.compress.scheme import scheme_of
 from hpc_dl.core.arrays import Parameter, plan
@@ -21,6 +21,7 @@ from hpc_dl.sync.exchange import make_exchange, tensor_codec, two_phase
 from hpc_dl.sync.exchange.volume import bytes_per_rank
 from hpc_dl.sync.rank_state import state_of_rank
 from hpc_dl.sync.reducer import DEVICE_BUCKET_BYTES
+from hpc_dl.sync.savings import low_ratio_warning
 from hpc_dl.testing import run_threads
 from hpc_dl.testing.compression.suite import (
     Claims,
@@ -40,9 +41,10 @@ CHUNKS = ChunkedTopK(0.25, 64, error_decay=1)
 
 @dataclass(frozen=True)
 class RowSigns(TensorCodec):
-    """The plugin in the manual of 0.3.0."""
+    """The plugin in the manual."""
 
     name: ClassVar[str] = "row_signs"
+    reduction: ClassVar[Reduction] = Reduction.TWO_PHASE
 
     def payload_size(self, shape):
         return 4 * math.prod(shape[:-1]) + math.ceil(math.prod(shape) / 8)
@@ -195,14 +197,19 @@ def test_a_plugin_that_vmap_rejects_gives_the_same_result_and_a_warning(caplog):
     assert caplog.text.count("Branching.encode runs once for each payload") == 1
 
 
-def test_a_plugin_is_warned_once_that_it_encodes_twice(caplog):
-    warn_once.cache_clear()
-    for codec, size in ((RowSigns(), 4), (CHUNKS, 8), (RowSigns(), 8), (RowSigns(), 8)):
-        comm = Unconnected(size)
-        comm.rank = 0
-        make_exchange(comm, UNIT, scheme_of(codec), device=torch.device("cpu"))
-    (message,) = caplog.messages
-    assert "on 8 ranks, RowSigns also encodes the mean" in message
+def test_a_plugin_gets_the_mean_of_its_payloads_unless_it_asks_for_two_phases():
+    """A second encoding would change the results of the plugins of 0.3.0."""
+
+    class Released(RowSigns):
+        reduction = TensorCodec.reduction
+
+    codec, shape = Released(), (128, 33)
+    unit = unit_for(shape)
+    (segment,), traces = unit.segments, run_steps(scheme_of(codec), 8, noise(unit), range(1), unit)
+    given = [torch.from_numpy(segment.of(trace.given[0])) for trace in traces]
+    mean = sum(codec.decode(codec.encode(x), shape) for x in given) / 8
+    np.testing.assert_allclose(segment.of(traces[0].outs[0]), mean, atol=1e-6)
+    assert "Reduction.TWO_PHASE" in low_ratio_warning(codec, 8)
 
 
 def test_a_plugin_that_rejects_slices_gets_whole_parameters_and_a_warning(caplog):

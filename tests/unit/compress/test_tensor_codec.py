@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import torch
 
-from hpc_dl.compress import TensorCodec, Unit, only, policy_of
+from hpc_dl.compress import Reduction, TensorCodec, Unit, only, policy_of
 from hpc_dl.compress.chunked_topk import ChunkedTopK
 from hpc_dl.compress.compatibility import device_support
 from hpc_dl.compress.device import has_kernels
@@ -30,6 +30,7 @@ class RowSigns(TensorCodec):
     """Takes the liberties that a codec has: it overwrites its input, and views bytes as floats."""
 
     name: ClassVar[str] = "row_signs"
+    reduction: ClassVar[Reduction] = Reduction.TWO_PHASE
     summary: ClassVar[str] = "a byte for each sign, and a scale for each row"
 
     def payload_size(self, shape: tuple[int, ...]) -> int:
