@@ -4,7 +4,7 @@ Strategies that send point-to-point messages are modeled by the link of the busi
 """
 
 import contextlib
-import importlib
+import importlib.util
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -23,6 +23,7 @@ from hpc_dl.sync.auto.links import Links, rounds
 from hpc_dl.sync.auto.measure import casts_of, elements_of, measure_cast, measure_work, schemes_of
 from hpc_dl.sync.auto.step_recorder import MeasuredStep
 from hpc_dl.sync.bucket_compression import compression_unit
+from hpc_dl.sync.exchange.two_phase import prefers_two_phases
 from hpc_dl.sync.reducer import BucketPlan, plan_buckets
 
 #: The strategies that are compared by default.
@@ -89,6 +90,20 @@ def _in_fragments(strategy: Any, traffic: StrategyTraffic, exchange: float) -> f
 
 def _diloco(strategy: Any, traffic: StrategyTraffic, reduced: Prediction) -> float:
     return _in_fragments(strategy, traffic, reduced.step - traffic.load.compute)
+
+
+def _sparseloco(strategy: Any, traffic: StrategyTraffic, reduced: Prediction) -> float:
+    if _has_torch():
+        return _diloco(strategy, traffic, reduced)
+    # The codec cannot be measured, as on a login node, so only its bytes are priced.
+    payload, ranks = traffic.weights * strategy.bits_per_parameter / 32, traffic.ranks
+    gathered, sharded = (ranks - 1) * payload, 2 * (ranks - 1) / ranks * payload
+    sent = sharded if prefers_two_phases(gathered, sharded) else gathered
+    return _in_fragments(strategy, traffic, traffic.messages(sent))
+
+
+def _has_torch() -> bool:
+    return importlib.util.find_spec("torch") is not None
 
 
 def _agreement(traffic: StrategyTraffic) -> float:
@@ -163,7 +178,7 @@ PRICES: Mapping[str, tuple[Price, Copies]] = {
     "local_sgd": (_periodic, _fixed(5)),
     "post_local": (_periodic, _fixed(5)),
     "diloco": (_diloco, _fixed(3)),
-    "sparseloco": (_diloco, _fixed(4)),
+    "sparseloco": (_sparseloco, _fixed(4)),
     "fedavg": (_periodic, _fixed(5)),
     "easgd": (_periodic, _fixed(5)),
     "round_robin": (_round_robin, _fixed(7)),
@@ -257,7 +272,9 @@ def plan_of(
     measured: MeasuredStep, compression: str, strategy: Strategy | None = None
 ) -> BucketPlan:
     """Return the bucket plan of a run's gradients with a compression, or the strategy's own."""
-    policy = strategy.policy() if isinstance(strategy, SparseLoCo) else policy_of(make(compression))
+    policy = policy_of(make(compression))
+    if isinstance(strategy, SparseLoCo) and _has_torch():
+        policy = strategy.policy()
     last = measured.parameters[-1]
     flags = Parameter(FLAGS, (len(measured.parameters) + 1,), policy.wire_format(*last).dtype)
     return plan_buckets([*measured.parameters, flags], BUCKET_BYTES, policy, plain=(FLAGS,))

@@ -4,6 +4,7 @@ The model is sent in fragments, each once per round. A fragment may be merged so
 was sent, so that training continues while it travels.
 """
 
+import math
 import time
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, fields
@@ -87,6 +88,11 @@ class SparseLoCo(Strategy):
         checks.fraction(density=self.density, error_decay=self.error_decay)
         if not 1 <= self.bits <= 8:
             raise OptionError(f"bits={self.bits}; valid: from 1 to 8")
+
+    @property
+    def bits_per_parameter(self) -> float:
+        """The approximate size of a payload: a value and an Elias-Fano index for each entry."""
+        return self.density * (self.bits + 2 + math.log2(1 / self.density))
 
     def policy(self) -> Policy:
         """Return the compression of the weight updates.

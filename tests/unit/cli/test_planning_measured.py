@@ -1,6 +1,7 @@
 """What ``hpc-dl plan --from`` predicts from the record of a run."""
 
 import json
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -69,7 +70,13 @@ def test_strategies_send_less_often_or_to_fewer(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("ranks", "ratio"), [(4, 18), (24, 35), (512, 35)])
-def test_sparseloco_is_priced_by_its_exchange(tmp_path: Path, ranks: int, ratio: int) -> None:
+@pytest.mark.parametrize("has_torch", [True, False])
+def test_sparseloco_is_priced_by_its_exchange(
+    tmp_path: Path, ranks: int, ratio: int, has_torch: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if not has_torch:
+        for module in ("torch", "hpc_dl.compress.chunked_topk"):
+            monkeypatch.setitem(sys.modules, module, None)
     options = (*NONE, "--ranks", str(ranks), "--strategy=diloco:every=8")
     sparse = "sparseloco:every=8,density=0.125,bits=2"
     found = steps(tmp_path, *options, f"--strategy={sparse}", links=Links(10.0, 0.0, 0.0))
