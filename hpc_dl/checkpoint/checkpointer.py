@@ -711,7 +711,6 @@ class Checkpointer:
             self._shutdown.close_communicator()
         finally:
             self._shutdown.leave(None)
-        self._session.check_result()
         if self.unfinished:
             raise CheckpointError(self.unfinished)
 

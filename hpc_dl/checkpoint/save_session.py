@@ -59,7 +59,6 @@ class SaveSession:
         """The membership of an elastic job, or None in other jobs."""
         self.watcher = StopWatcher()
         """Records stop signals from `start` on."""
-        self._has_repeated_save = False
         self.last_step = 0
         """The last step that the script has reported."""
         self.deferred: tuple[int, bool] | None = None
@@ -147,7 +146,6 @@ class SaveSession:
             and not edits.continuation.has_trained
         ):
             # The step is saved already, and stays the other run's. The script may yet train.
-            self._has_repeated_save = True
             return
         self.membership.reshard(self._tracked)
         self.scheduler.save_begins()
@@ -158,11 +156,6 @@ class SaveSession:
             self.writer.begin(step, self._tracked.state)
         else:
             self.save_now(step)
-
-    def check_result(self) -> None:
-        """Raise a `CheckpointError` if an edited run's final save was another run's last step."""
-        if self._has_repeated_save and not edits.continuation.has_trained:
-            raise CheckpointError(self.directory.inherited.foreign_result)
 
     def save_now(self, step: int, tidy: bool = True) -> None:
         """Save synchronously. If a rank fails meanwhile, the survivors save again."""

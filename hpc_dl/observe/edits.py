@@ -7,7 +7,6 @@ nothing left to train would present the former experiment's result as that of th
 import json
 import logging
 import os
-import sys
 import time
 from collections.abc import Mapping
 from contextlib import suppress
@@ -123,7 +122,7 @@ def _has_trained() -> bool:
     if continuation.has_trained or observed.steps > continuation.optimizer_steps:
         return True
     # Besides a compiled step, Keras' fit() sets this flag, even if it has no epochs left.
-    return observed.has_uncounted_steps and not {"keras", "tf_keras"} & sys.modules.keys()
+    return observed.has_uncounted_steps and observed.fit_epochs != []
 
 
 def _warn_if_untrained() -> None:

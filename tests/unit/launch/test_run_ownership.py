@@ -3,6 +3,7 @@
 import json
 import os
 import shutil
+import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -62,6 +63,7 @@ def enter(monkeypatch: pytest.MonkeyPatch) -> Iterator[Enter]:
         script = os.path.abspath(saved.command[0])
         monkeypatch.setattr(sys.modules["__main__"], "__file__", script, raising=False)
         monkeypatch.setattr(observed, "has_uncounted_steps", False)
+        monkeypatch.setattr(observed, "fit_epochs", None)
         edits.continuation = edits.Continuation()
         source_checksums.cache_clear()
 
@@ -391,3 +393,37 @@ def test_an_edited_run_may_save_before_it_trains(enter: Enter) -> None:
         checkpoint.save(3)
     edits.check_result()
     assert train() == 3
+
+
+def test_an_edited_run_may_close_a_finished_stage_and_train_the_next(enter: Enter) -> None:
+    finish_and_edit(enter)
+    with Checkpointer("checkpoints").track(state={"weights": np.ones(1)}) as checkpoint:
+        checkpoint.save(checkpoint.restore())
+    assert train("fine-tuning") == 0
+    edits.check_result()
+
+
+TWO_FITS = """
+import keras, numpy as np
+import hpc_dl.keras as hvd
+hvd.init()
+x, model = np.ones((4, 1)), keras.Sequential([keras.Input((1,)), keras.layers.Dense(1)])
+model.compile(hvd.DistributedOptimizer(keras.optimizers.SGD()), "mse")
+model.fit(x, x, epochs=2, callbacks=[hvd.callbacks.CheckpointCallback("checkpoints")])
+model.fit(x, x, epochs={epochs})  # {run}
+"""
+
+
+@pytest.mark.slow
+def test_an_edited_run_may_train_in_a_fit_without_our_callback() -> None:
+    for run, epochs, fails in (("first", 0, False), ("idle", 0, True), ("tuned", 1, False)):
+        Path("train.py").write_text(TWO_FITS.format(run=run, epochs=epochs))
+        done = subprocess.run(
+            [sys.executable, "-m", "hpc_dl.cli", "launch", "-n", "1", "--run-dir", run, "train.py"],
+            env=os.environ | {"PATH": os.defpath, "KERAS_BACKEND": "tensorflow"},
+            capture_output=True,
+            text=True,
+            timeout=180,
+            check=False,
+        )
+        assert bool(done.returncode) == ("trained nothing" in done.stderr) == fails, done.stderr
