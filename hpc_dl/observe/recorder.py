@@ -88,10 +88,10 @@ class RunRecorder:
         """
         write_summary(self.folder / SUMMARY, summary)
 
-    def close(self) -> None:
+    def close(self, complete: bool = True) -> None:
         """Flush and close the metrics file and the trackers. Closing twice has no effect."""
         self.close_metrics()
-        self.trackers.close()
+        self.trackers.close(complete)
 
     def close_metrics(self) -> None:
         """Sync and close the metrics file. Disk errors are only logged."""

@@ -352,7 +352,7 @@ class ReportRecorder:
                 self._recorder.write_summary(summary)
             except DataError as error:
                 log.warning("%s", error)
-        self._recorder.close()  # Last, because a tracker may wait for its server.
+        self._recorder.close(complete)  # Last, because a tracker may wait for its server.
 
 
 def _rename(values: Mapping[str, Any], reserved: Collection[str]) -> dict[str, Any]:

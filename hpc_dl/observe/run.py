@@ -81,6 +81,7 @@ class Run:
         self._records: list[dict[str, Any]] = []
         self._facts: Mapping[str, Any] | None = None
         """The argument of `finish`, kept in case this rank has to write the summary."""
+        self._has_raised = False
         self._open = ExitStack()
         self._heartbeat = pulse
         if pulse is not None:
@@ -93,7 +94,7 @@ class Run:
         self._folder = folder
         self._recorder = RunRecorder(folder)
         self._recorder.open()
-        self._open.callback(self._recorder.close)
+        self._open.callback(lambda: self._recorder.close(complete=not self._has_raised))
         self._progress = Progress(*self._length, self._console)
         self._position = RunPositionWriter(
             folder, *self._length, lambda: self._watch.seconds, self._counted
@@ -245,6 +246,7 @@ class Run:
         return self
 
     def __exit__(self, *error: object) -> None:
+        self._has_raised = any(error)
         self.close()
 
     def _done(self, since: tuple[int, float]) -> tuple[int, float]:

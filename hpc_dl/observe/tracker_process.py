@@ -17,6 +17,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Sequence
+from enum import StrEnum
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
@@ -30,6 +31,15 @@ _STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, s
 #: The child's program. It also searches the paths that the script has added.
 _PROGRAM = f"import sys; sys.path += sys.argv[4:]; from {__name__} import main; main()"
 _KEPT = "metrics.jsonl has all records"
+
+
+class EndStatus(StrEnum):
+    """How a start of a run has ended, in MLflow's words."""
+
+    FINISHED = "FINISHED"
+    FAILED = "FAILED"
+    KILLED = "KILLED"
+    """The run has stopped in order to resume, or its rank 0 was killed."""
 
 
 class TrackerEntry(NamedTuple):
@@ -46,8 +56,8 @@ class Tracker(Protocol):
     def write(self, entries: Sequence[TrackerEntry]) -> None:
         """Write metrics. After an exception, a new tracker gets the same entries again."""
 
-    def close(self) -> None:
-        """Flush and close the tracker."""
+    def close(self, status: EndStatus) -> None:
+        """Record how the run has ended, and close the tracker."""
 
 
 class TrackerProcess:
@@ -89,8 +99,9 @@ class TrackerProcess:
         with contextlib.suppress(BlockingIOError):
             del self._unsent[: self._socket.send(self._unsent, socket.MSG_NOSIGNAL)]
 
-    def finish(self, deadline: float) -> None:
+    def finish(self, deadline: float, status: EndStatus) -> None:
         """Send the remaining entries by a ``time.monotonic`` deadline, and ask the child to end."""
+        self._unsent += json.dumps(status).encode() + b"\n"
         with self._socket, contextlib.suppress(OSError):  # `wait` reports it.
             self._socket.settimeout(max(0.0, deadline - time.monotonic()))
             self._socket.sendall(self._unsent, socket.MSG_NOSIGNAL)
@@ -117,13 +128,18 @@ def main() -> None:
     name, make, folder = sys.argv[1:4]
     del sys.argv[1:]  # W&B records the arguments.
     arrived: queue.SimpleQueue[TrackerEntry] = queue.SimpleQueue()
-    has_ended = threading.Event()
+    has_ended, status = threading.Event(), EndStatus.KILLED
 
     def receive() -> None:
+        nonlocal status
         with open(0, "rb", closefd=False) as lines, contextlib.suppress(OSError):
             for line in lines:
-                if line.endswith(b"\n"):  # A rank that is killed may leave half a line.
-                    arrived.put(TrackerEntry(*json.loads(line)))
+                if not line.endswith(b"\n"):  # A rank that is killed may leave half a line.
+                    break
+                if isinstance(message := json.loads(line), str):
+                    status = EndStatus(message)
+                else:
+                    arrived.put(TrackerEntry(*message))
         # If the rank has been killed, nobody else limits this process.
         signal.setitimer(signal.ITIMER_REAL, max(shutdown.timeout(os.environ), 1e-3))
         has_ended.set()
@@ -131,7 +147,7 @@ def main() -> None:
     signal.signal(signal.SIGALRM, signal.SIG_DFL)
     threading.Thread(target=receive, daemon=True).start()
     open_tracker = pkgutil.resolve_name(make)
-    deliver(name, lambda: open_tracker(Path(folder)), arrived, has_ended)
+    deliver(name, lambda: open_tracker(Path(folder)), arrived, has_ended, lambda: status)
 
 
 def deliver(
@@ -139,6 +155,7 @@ def deliver(
     open_tracker: Callable[[], Tracker],
     arrived: "queue.SimpleQueue[TrackerEntry]",
     has_ended: threading.Event,
+    status: Callable[[], EndStatus],
 ) -> None:
     """Write entries in batches until the run has ended, and keep them while the tracker fails."""
     tracker: Tracker | None = None
@@ -152,7 +169,7 @@ def deliver(
                 tracker = tracker or open_tracker()
                 tracker.write(entries)
             if is_last and tracker is not None:
-                tracker.close()
+                tracker.close(status())
         except Exception as error:  # The clients have no common type of error.
             is_last = is_last and not was_open  # A new connection gets one more attempt.
             if is_last or pause == FIRST_PAUSE:

@@ -20,9 +20,9 @@ from typing import Any, NamedTuple
 
 from hpc_dl.core.launcher_env import TRACKERS
 from hpc_dl.core.stopping import shutdown
-from hpc_dl.errors import MissingComponentError, OptionError
+from hpc_dl.errors import Interrupted, MissingComponentError, OptionError
 from hpc_dl.observe.metrics import is_number
-from hpc_dl.observe.tracker_process import Tracker, TrackerEntry, TrackerProcess
+from hpc_dl.observe.tracker_process import EndStatus, Tracker, TrackerEntry, TrackerProcess
 
 log = logging.getLogger("hpc_dl")
 #: The variable that lists the enabled trackers, separated by commas.
@@ -55,7 +55,7 @@ class TensorBoard:
             self._writer.add_event(Event(wall_time=when, step=step, summary=Summary(value=scalars)))
         self._writer.flush()
 
-    def close(self) -> None:
+    def close(self, status: EndStatus) -> None:
         self._writer.close()
 
 
@@ -69,6 +69,7 @@ class MLflow:
         uri = os.environ.get("MLFLOW_TRACKING_URI") or f"sqlite:///{folder}/mlflow.db"
         self._client = MlflowClient(tracking_uri=uri)
         self._run = _run_id(folder / "mlflow.run", lambda: self._create_run(folder.name))
+        self._client.update_run(self._run, status="RUNNING")  # An earlier start has ended it.
 
     def _create_run(self, name: str) -> str:
         experiment = self._client.get_experiment_by_name("hpc_dl")
@@ -90,8 +91,8 @@ class MLflow:
         ]
         self._client.log_batch(self._run, metrics=metrics)
 
-    def close(self) -> None:
-        self._client.set_terminated(self._run)
+    def close(self, status: EndStatus) -> None:
+        self._client.set_terminated(self._run, status.value)
 
 
 class WeightsAndBiases:
@@ -121,8 +122,8 @@ class WeightsAndBiases:
         for step, _, values in entries:
             self._run.log({**values, "step": step})
 
-    def close(self) -> None:
-        self._run.finish()
+    def close(self, status: EndStatus) -> None:
+        self._run.finish(exit_code=int(status is not EndStatus.FINISHED))
 
 
 def _run_id(file: Path, create: Callable[[], str]) -> str:
@@ -230,15 +231,20 @@ class Trackers:
                 log.warning("the tracker %s failed and is disabled: %s", name, error)
                 self.names = tuple(other for other in self.names if other != name)
 
-    def close(self) -> None:
-        """Wait up to ``HPC_DL_SHUTDOWN_TIMEOUT`` for the trackers to write their last records."""
+    def close(self, complete: bool = True) -> None:
+        """Wait up to ``HPC_DL_SHUTDOWN_TIMEOUT`` for the trackers to write their last records.
+
+        Args:
+            complete: Whether the run has finished, rather than failed or stopped.
+        """
         processes, self._processes = self._processes.values(), {}
         if not processes:
             return
         # A failed rank has that time for its whole shutdown, including other exit handlers.
         seconds = shutdown.timeout(os.environ) / (3 if shutdown.has_failed() else 1)
         deadline = time.monotonic() + seconds
+        unfinished = EndStatus.KILLED if Interrupted.raised else EndStatus.FAILED
         for process in processes:
-            process.finish(deadline)
+            process.finish(deadline, EndStatus.FINISHED if complete else unfinished)
         for process in processes:
             process.wait(deadline)

@@ -79,10 +79,10 @@ def in_tensorboard() -> Losses:
     return [(event.step, event.value) for event in events.Scalars("loss")]
 
 
-def in_mlflow() -> Losses:
+def in_mlflow(status: str = "FINISHED") -> Losses:
     """Read the database directly, which saves the seconds that importing the client takes."""
     with closing(sqlite3.connect("run/mlflow.db")) as database:
-        assert database.execute("SELECT status FROM runs").fetchall() == [("FINISHED",)]
+        assert database.execute("SELECT status FROM runs").fetchall() == [(status,)]
         query = "SELECT step, value FROM metrics WHERE key = 'loss' ORDER BY timestamp, step"
         return database.execute(query).fetchall()
 
@@ -174,7 +174,9 @@ def test_a_rollback_and_a_restart_continue_the_run() -> None:
     first = [(1, 0.25), (2, 0.25), (3, 99.0), (4, 99.0), (3, 0.5), (4, 0.5)]
     second = [(4, 0.75), (5, 0.75)]
     everything = "tensorboard,mlflow,wandb"
-    assert "the tracker" not in train(everything, first, STOP) + train(everything, second)
+    assert "the tracker" not in train(everything, first, STOP)
+    assert in_mlflow("FAILED")
+    assert "the tracker" not in train(everything, second)
     assert in_tensorboard() == [(1, 0.25), (2, 0.25), (3, 0.5), (4, 0.75), (5, 0.75)]
     assert sorted(in_mlflow()) == sorted(first + second)
     assert in_wandb() == after_wandb_sync() == first + second

@@ -9,8 +9,9 @@ from pathlib import Path
 
 import pytest
 
+from hpc_dl.errors import Interrupted
 from hpc_dl.observe import tracker_process, trackers
-from hpc_dl.observe.tracker_process import TrackerEntry, deliver
+from hpc_dl.observe.tracker_process import EndStatus, TrackerEntry, deliver
 from hpc_dl.observe.trackers import Trackers
 
 pytestmark = pytest.mark.system
@@ -21,12 +22,13 @@ import os, signal, time
 
 class Writes:
     def __init__(self, folder):
-        self.file = open(folder / "steps", "w")
+        self.folder, self.file = folder, open(folder / "steps", "w")
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1):
             os.kill(os.getpid(), number)
     def write(self, entries):
         self.file.writelines(f"{entry.step} " for entry in entries)
-    def close(self):
+    def close(self, status):
+        (self.folder / "status").write_text(status)
         self.file.close()
 
 def hang(folder):
@@ -60,6 +62,24 @@ def test_all_records_arrive_despite_signals_and_a_full_socket(
     assert (tmp_path / "steps").read_text().split() == [*map(str, range(3000))]
     assert not caplog.text
     assert signal.SIGTERM not in signal.pthread_sigmask(signal.SIG_BLOCK, [])
+
+
+@pytest.mark.parametrize(
+    ("end", "status"),
+    [("complete", "FINISHED"), ("error", "FAILED"), ("stop", "KILLED"), ("kill", "KILLED")],
+)
+def test_a_tracker_learns_how_the_run_has_ended(
+    end: str, status: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Interrupted, "raised", end == "stop")
+    found = start("Writes", tmp_path, monkeypatch)
+    found.write({"step": 1})
+    if end == "kill":
+        found._processes["test"]._socket.close()
+        found._processes["test"]._process.wait(200)
+    else:
+        found.close(complete=end == "complete")
+    assert (tmp_path / "status").read_text() == status
 
 
 def test_a_tracker_that_hangs_is_killed_at_the_end(
@@ -112,11 +132,11 @@ def test_records_are_kept_while_a_tracker_fails(
             written.extend(entry.step for entry in entries)
             has_ended.set()
 
-        def close(self) -> None:
+        def close(self, status: EndStatus) -> None:
             written.append(-1)
 
     arrived.put(TrackerEntry(1, 0.0, {}))
-    deliver("test", Flaky, arrived, has_ended)
+    deliver("test", Flaky, arrived, has_ended, lambda: EndStatus.FINISHED)
     assert written == [1, 2, 3, 4, -1]
     assert capsys.readouterr().err.count("failed (no answer)") == 1
 
