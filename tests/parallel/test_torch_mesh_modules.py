@@ -9,8 +9,10 @@ from torch import nn
 
 import hpc_dl.torch as hvd
 from hpc_dl.checkpoint import Checkpointer
+from hpc_dl.comm.base import warn_once
 from hpc_dl.errors import MismatchError, OptionError, UnsupportedError
 from hpc_dl.torch.parallel import blocks
+from hpc_dl.torch.parallel.precision import DtypeFallback
 from hpc_dl.torch.pipelining import microbatches
 
 pytestmark = [
@@ -226,9 +228,67 @@ def test_a_module_that_needs_rounded_inputs_can_ask_for_them(device):
     model = hvd.parallelize(Aggregation(), cast_inputs=True, **options)
     expected = Aggregation()(inputs(0))["loss"].item()
     assert model.step({"x": inputs(0)}).item() == pytest.approx(expected, abs=0.01)
-    if device.type == "cpu":  # The simulator has no autocast.
-        with pytest.raises(RuntimeError, match="cast_inputs=True"):
-            hvd.parallelize(Aggregation(), **options).step({"x": inputs(0)})
+
+
+class Mixing(nn.Linear):
+    """Combines its input with its result in operators that need equal dtypes."""
+
+    def forward(self, x):
+        nodes, y = torch.arange(len(x), device=x.device), super().forward(x)
+        total = torch.zeros_like(x)
+        total[nodes] = y
+        total.index_add_(0, nodes, y)
+        return torch.lerp(total, y, 0.5).tanh()
+
+
+class Mixed(nn.Module):
+    def __init__(self):
+        super().__init__()
+        torch.manual_seed(0)
+        self.layers = nn.Sequential(Mixing(4, 4), Mixing(4, 4))
+
+    def forward(self, x, target):
+        return {"loss": nn.functional.binary_cross_entropy(self.layers(x).sigmoid(), target - 1013)}
+
+
+@pytest.mark.parametrize(("recomputes", "dtype"), [(False, torch.float64), (True, torch.float32)])
+def test_a_module_that_mixes_dtypes_trains_with_a_warning(recomputes, dtype, device, caplog):
+    warn_once.cache_clear()
+    x, target, plain = inputs(0), 1013 + inputs(1).sigmoid(), Mixed()
+    options = {"activation_checkpointing": recomputes, "device": device}
+    model = hvd.parallelize(Mixed(), dtype=torch.bfloat16, **options)
+    for _ in range(2):
+        plain(x, target)["loss"].backward()
+        model.step({"x": x.to(dtype), "target": target})
+    for ours, theirs in zip(model.parameters(), plain.parameters(), strict=True):
+        torch.testing.assert_close(whole(ours.grad), theirs.grad, atol=3e-3, rtol=0.03)
+    assert ("cast_inputs=True" in caplog.text) == (hvd.rank() == 0)
+
+
+def test_other_modules_keep_their_speed_and_their_compiled_functions():
+    double, intercepted = torch.compile(lambda x: 2 * x, backend="eager", fullgraph=True), []
+
+    class Watched(Regression):
+        def forward(self, x, target):
+            modes = torch.overrides._get_current_function_mode_stack()
+            intercepted.append(DtypeFallback in map(type, modes))
+            return super().forward(double(x), target)
+
+    model = hvd.parallelize(Watched(), dtype=torch.bfloat16, device="cpu")
+    for _ in range(2):
+        model.step({"x": inputs(0), "target": inputs(0)[:, 0]})
+    assert intercepted == [True, False]
+
+
+@pytest.mark.slow
+def test_a_model_of_transformers_takes_float32_images_and_keeps_its_targets():
+    transformers = pytest.importorskip("transformers")
+    torch.manual_seed(0)
+    sizes = {"hidden_sizes": [8, 16], "depths": [1, 1], "num_stages": 2, "num_labels": 1}
+    plain = transformers.ConvNextForImageClassification(transformers.ConvNextConfig(**sizes))
+    batch = {"pixel_values": torch.randn(4, 3, 16, 16), "labels": torch.full((4,), 1014.0)}
+    model = hvd.parallelize(copy.deepcopy(plain), dtype=torch.bfloat16, device="cpu")
+    assert model.step(batch).item() == pytest.approx(plain(**batch).loss.item(), rel=1e-4)
 
 
 def test_bfloat16_does_not_round_the_inputs_of_the_model_or_its_blocks(device):

@@ -8,6 +8,7 @@
 | ``blocks`` | chooses the blocks, and checks that all ranks run the same ones |
 | ``tensor`` | tensor parallelism from the model's ``tp_plan`` |
 | ``sharding`` | the ``DeviceMesh``, FSDP2 and compression between replicas |
+| ``precision`` | autocast and the casts of inputs for ``dtype=`` |
 | ``workers`` | a strategy between replicas, in place of an all-reduce of gradients |
 | ``pretrained``, ``initialization`` | produce one rank's slice of a parameter |
 | ``model`` | the object that scripts train |
@@ -65,7 +66,8 @@ def parallelize(
         activation_checkpointing: recompute the activations of each block during backward.
         dtype: the dtype of forward and backward, such as ``torch.bfloat16``. The sharded master
             weights, their gradients and the optimizer state stay in float32. A module that is not
-            one of Transformers gets its inputs unrounded, and runs under autocast.
+            one of Transformers gets its inputs unrounded, and runs under autocast. An operator that
+            rejects mixed dtypes in the first pass gets converted operands, with a warning.
         compression: how gradients, or the updates of a strategy, are compressed between replicas,
             as for ``DistributedOptimizer``.
         microbatches: the number of micro-batches into which ``step`` splits a batch; by default

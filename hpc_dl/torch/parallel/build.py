@@ -11,7 +11,6 @@ from torch import nn
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import FSDPModule, MixedPrecisionPolicy
 from torch.distributed.tensor import Shard
-from torch.utils._pytree import tree_map_only
 from torch.utils.checkpoint import checkpoint
 
 from hpc_dl.core.dynamo import inlined
@@ -24,6 +23,7 @@ from hpc_dl.torch.parallel.blocks import BlockBounds, BlockOrder, choose_blocks
 from hpc_dl.torch.parallel.blueprint import Blueprint, allocate, move_buffers, replace_parameters
 from hpc_dl.torch.parallel.model import ParallelModel
 from hpc_dl.torch.parallel.muon import distribute_muon
+from hpc_dl.torch.parallel.precision import DtypeFallback, cast_outside_blocks, run_under_autocast
 from hpc_dl.torch.parallel.sharding import (
     REPLICATE,
     SHARD,
@@ -48,11 +48,6 @@ from hpc_dl.world.layout import REMAINING, ModelLimits, check_layout, layouts, l
 log = logging.getLogger("hpc_dl")
 _NOT_TRANSFORMERS = "it is not a model of Transformers, so only hvd.pipeline() can split it"
 _NAME_BLOCKS = "put its layers in a ModuleList or Sequential, or name them with blocks=[...]"
-#: The layers of torch whose inputs must have the dtype of their weights even under autocast.
-_NOT_AUTOCAST = (
-    *(nn.LayerNorm, nn.GroupNorm, nn.RMSNorm, nn.modules.batchnorm._NormBase),
-    *(nn.RNNBase, nn.RNNCellBase, nn.Bilinear, nn.EmbeddingBag),
-)
 
 
 class Settings(NamedTuple):
@@ -278,6 +273,10 @@ def distribute(
         for block in blocks:
             parallel.localize(block)
         parallel.localize(model, blocks)
+    is_mixed = settings.dtype not in (None, torch.float32)
+    uses_autocast = is_mixed and not (settings.cast_inputs or _is_transformers(model))
+    if uses_autocast and not compilers:  # A compiled graph cannot catch an operator's error.
+        DtypeFallback(device).attach(model, blocks if settings.activation_checkpointing else ())
     if settings.activation_checkpointing:
         if not blocks and mesh.pipeline_size == 1:
             raise OptionError(
@@ -291,13 +290,11 @@ def distribute(
         # call, and torch 2.13 fails to compile them under activation checkpointing.
         for block in blocks if mesh.tensor_size > 1 else ():
             parallel.localize(block)
-    is_mixed = settings.dtype not in (None, torch.float32)
-    if (
-        settings.dtype is not None
-        and is_mixed
-        and not (settings.cast_inputs or _is_transformers(model))
-    ):
-        _autocast(model, device, settings.dtype)
+    if settings.dtype is not None and is_mixed:
+        if uses_autocast:
+            run_under_autocast(model, device, settings.dtype)
+        elif _is_transformers(model):
+            cast_outside_blocks(model, blocks, settings.dtype)
     if mesh.data_size > 1 or mesh.tensor_size > 1 or is_mixed or has_strategy:
         _shard([*blocks, model], mesh, grid, settings, compresses or has_strategy)
     return split
@@ -305,34 +302,6 @@ def distribute(
 
 def _is_transformers(model: nn.Module) -> bool:
     return is_transformers_config(getattr(model, "config", None))
-
-
-def _autocast(model: nn.Module, device: torch.device, dtype: torch.dtype) -> None:
-    """Run a model under autocast, which rounds the operands of matrix products and no others."""
-    forward = model.forward
-
-    @functools.wraps(forward)
-    def under_autocast(*args: Any, **kwargs: Any) -> Any:
-        with torch.autocast(device.type, dtype, cache_enabled=False):
-            return forward(*args, **kwargs)
-
-    model.forward = under_autocast
-    for layer in model.modules():
-        if isinstance(layer, _NOT_AUTOCAST) and list(layer.parameters(recurse=False)):
-            layer.forward = _casting(layer.forward, dtype)  # type: ignore[method-assign]
-
-
-@inlined
-def _casting(forward: Callable[..., Any], dtype: torch.dtype) -> Callable[..., Any]:
-    def cast(x: torch.Tensor) -> torch.Tensor:
-        return x.to(dtype) if x.is_floating_point() else x
-
-    @functools.wraps(forward)
-    def with_cast_inputs(*args: Any, **kwargs: Any) -> Any:
-        args, kwargs = tree_map_only(torch.Tensor, cast, (args, kwargs))
-        return forward(*args, **kwargs)
-
-    return with_cast_inputs
 
 
 @inlined
