@@ -58,6 +58,11 @@ def parallelize(
     Collective: every rank must call it with the same arguments. Create the optimizer afterwards,
     and wrap it with ``DistributedOptimizer`` only if there is a ``strategy``.
 
+    While it loads the model, a rank needs memory for about its own share plus the largest tensor.
+    Random weights depend on rank 0's seed and the device type, but not on the layout. A module on
+    the ``meta`` device is initialized by ``_init_weights`` or ``reset_parameters()``, not by its
+    constructor.
+
     Args:
         model: the name or folder of a pretrained causal language model of Transformers; its config,
             for random weights; or a module that returns its own loss. A module is modified in
@@ -69,20 +74,33 @@ def parallelize(
             one of Transformers gets its inputs unrounded, and runs under autocast. An operator that
             rejects mixed dtypes in the first pass gets converted operands, with a warning.
         compression: how gradients, or the updates of a strategy, are compressed between replicas,
-            as for ``DistributedOptimizer``.
+            as for ``DistributedOptimizer``. With several micro-batches, a rank then holds its
+            gradient shard twice.
         microbatches: the number of micro-batches into which ``step`` splits a batch; by default
             one per rank of a pipeline.
-        schedule: the pipeline schedule, as for ``hvd.pipeline``.
+        schedule: the pipeline schedule, as for ``hvd.pipeline``. ``interleaved`` multiplies the
+            gradient traffic by the number of stages per rank.
         split: the names of the blocks that start the second and later stages. Without it, the
             stages have equally many blocks.
         adapt: a function that receives the model before it has weights, and returns the model to
-            train, such as ``lambda model: peft.get_peft_model(model, lora_config)``.
+            train, such as ``lambda model: peft.get_peft_model(model, lora_config)``. It cannot read
+            or modify the weights, as DoRA, PiSSA and ``resize_token_embeddings`` do; for those,
+            adapt a loaded model. Only plain LoRA on linear layers works with tensor parallelism. In
+            a mixture of experts, ``target_modules="all-linear"`` is refused.
         tp_plan: Transformers' tensor-parallel styles by module name, instead of the model's own.
+            The styles are ``colwise``, ``rowwise``, ``colwise_gather_output``,
+            ``rowwise_split_input`` and ``replicated_with_grad_allreduce``. Embeddings, the output
+            layer and fused experts are split only if ``tensor`` divides their size. The ranks of a
+            tensor-parallel group draw the same dropout masks.
         device: the device to train on; by default ``hvd.device()``.
         frozen_base: promise that the pretrained weights that ``adapt`` freezes stay frozen. They
             are then stored in ``dtype``, and checkpoints hold their hash instead of their values.
         compile: apply ``torch.compile(fullgraph=True)`` to each block. A module that is compiled
-            already is also compiled block by block, with its own settings.
+            already is also compiled block by block, with its own settings. Equal blocks share one
+            graph for training and one for evaluation. The second sequence length compiles a graph
+            with dynamic shapes, which serves later lengths. Blocks that differ in a setting, or in
+            whether their input needs a gradient, have graphs of their own. Calls with a key-value
+            cache run in eager mode.
         strategy: ``"local_sgd"``, ``"diloco"`` or ``"sparseloco"``, with their options. Each
             replica is then one worker, whose losses and gradients are those of its own batch.
         blocks: the names of the modules that are gathered, recomputed and compiled one at a time,

@@ -62,6 +62,14 @@ class ShardedOptimizer(torch.optim.Optimizer):
     Each rank keeps the state of some parameters, or of some of their rows, and updates only these.
     Outside the update, ``param_groups`` holds the full parameters, and state dicts have the format
     of an unsharded optimizer.
+
+    Element-wise optimizers are sharded by rows. Others, such as Adafactor and Muon, get whole
+    parameters, so their shards can be uneven. Results on CPUs are bit-identical to the unsharded
+    optimizer. They agree up to rounding with fused or batched updates, when ``"gradients"`` reduces
+    several passes, and where NCCL, Horovod or MPI chooses the order of summation.
+
+    Compressors other than the casts keep full gradients on every rank. Gradients are all-reduced
+    rather than reduce-scattered on GPUs over ``mpi``, and on CPUs above 256 ranks.
     """
 
     _sharded: ShardedParameters
