@@ -113,8 +113,6 @@ class Observations:
         """Set by an optimizer step under ``torch.compile``, which cannot be counted."""
         self.has_uncounted_steps = False
         """Whether the script has ever trained with a compiled optimizer, or with Keras' ``fit``."""
-        self.fit_epochs: list[int] | None = None
-        """Keras' own list of epochs, from the first ``fit`` that has any; None without a fit."""
         self.is_starting = False
         """Set by the reader of ``loaded``. A data set may consist of checkpoint files, too."""
         self.loaded: float | None = None
@@ -269,17 +267,15 @@ def _wrap(owner: object, name: str, around: Callable[..., AbstractContextManager
 @patch(
     "keras.src.callbacks.history",
     "tf_keras.src.callbacks",
-    replaces=["History.on_train_begin"],
+    replaces=["History.on_epoch_begin"],
     feature="the detection of training with fit()",
 )
 def _hook_history(module: Any) -> None:
-    @contextmanager
-    def begin(history: object, /, *_: object, **__: object) -> Iterator[None]:
+    def begin(*_: object, **__: object) -> AbstractContextManager[None]:
         observed.has_uncounted_steps = True
-        yield
-        observed.fit_epochs = observed.fit_epochs or getattr(history, "epoch", [])
+        return nullcontext()
 
-    _wrap(module.History, "on_train_begin", begin)
+    _wrap(module.History, "on_epoch_begin", begin)  # A resumed fit() may have no epoch left.
 
 
 @patch(

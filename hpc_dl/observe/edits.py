@@ -119,10 +119,8 @@ def _edited_files(facts: Mapping[str, Any]) -> str:
 
 
 def _has_trained() -> bool:
-    if continuation.has_trained or observed.steps > continuation.optimizer_steps:
-        return True
-    # Besides a compiled step, Keras' fit() sets this flag, even if it has no epochs left.
-    return observed.has_uncounted_steps and observed.fit_epochs != []
+    has_stepped = observed.steps > continuation.optimizer_steps or observed.has_uncounted_steps
+    return continuation.has_trained or has_stepped
 
 
 def _warn_if_untrained() -> None:

@@ -251,7 +251,7 @@ KERAS = {
         "CallbackList.on_train_batch_end(batch, logs)",
         "CallbackList.set_model(model)",
     ),
-    "keras.src.callbacks.history": ("History.on_train_begin(logs)",),
+    "keras.src.callbacks.history": ("History: class History(Callback)",),
     "keras.src.layers.normalization.batch_normalization": (
         "BatchNormalization.__init__(*synchronized*)",
         "BatchNormalization._moments(inputs, mask)",
@@ -282,7 +282,10 @@ KERAS = {
         "save_weights_only(model, *objects_to_skip*)",
     ),
     "keras.src.trainers.epoch_iterator": ("EpochIterator.__init__(*)",),
-    "tf_keras.src.callbacks": ("CallbackList.set_model(model)", "History.on_train_begin(logs)"),
+    "tf_keras.src.callbacks": (
+        "CallbackList.set_model(model)",
+        "Callback.on_epoch_begin(epoch, logs)",
+    ),
     "tf_keras.src.engine.data_adapter": (
         "DataHandler.__init__(*)",
         "DataHandler.enumerate_epochs()",

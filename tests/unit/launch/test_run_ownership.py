@@ -63,7 +63,6 @@ def enter(monkeypatch: pytest.MonkeyPatch) -> Iterator[Enter]:
         script = os.path.abspath(saved.command[0])
         monkeypatch.setattr(sys.modules["__main__"], "__file__", script, raising=False)
         monkeypatch.setattr(observed, "has_uncounted_steps", False)
-        monkeypatch.setattr(observed, "fit_epochs", None)
         edits.continuation = edits.Continuation()
         source_checksums.cache_clear()
 
