@@ -47,8 +47,10 @@ COMMANDS = {
     "science/forces.py": "hpc-dl launch -n 2 forces.py --epochs 1 --clusters 96"
     " && hpc-dl checkpoint export --to potential.safetensors checkpoints"
     " && python predict.py potential.safetensors",
+    "scripts/train_accelerate.py": "hpc-dl launch -n 2 train_accelerate.py",
     "scripts/train_jax.py": "hpc-dl launch -n 2 train_jax.py",
     "scripts/train_tf_distribute.py": "hpc-dl launch -n 2 train_tf_distribute.py",
+    "scripts/train_transformers.py": "hpc-dl launch -n 2 train_transformers.py",
     "strategies/lost_ranks.py": "hpc-dl launch -n 3 --servers 2 lost_ranks.py",
 }
 #: The folders that hold one program, all of whose files the command of this script runs.
