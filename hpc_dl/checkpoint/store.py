@@ -176,10 +176,8 @@ class Store:
                 found.complete.append(_entry(folder))
             except FileNotFoundError:
                 found.unfinished.append(folder)
-            except StorageError as error:
-                found.unreadable[folder] = error
             except CheckpointError as error:
-                found.unreadable[folder] = CheckpointError(f"{folder}: {error}")
+                found.unreadable[folder] = error
         return found
 
     def entry(self, folder: Path, text: bytes | None = None) -> Entry:
@@ -223,12 +221,13 @@ class Store:
         for number in range(len(records)) if files is None else files:
             record, path = records[number], entry.folder / records[number].name
             span = entry.manifest.span(number)
-            found = digest_of(path, span) if reader is None else reader.file(number).digest()
+            # One byte too many is enough to show that a file is too long.
+            wanted = range(record.bytes + 1) if span is None else span
+            found = digest_of(path, wanted) if reader is None else reader.file(number).digest()
             if found.bytes != record.bytes:
-                size, expected = found.bytes, record.bytes
-                if span is not None:  # Those are the sizes of one shard, not of its pack.
-                    size = on_disk("read", path, path.stat).st_size
-                    expected = sum(other.bytes for other in records if other.name == record.name)
+                size = on_disk("read", path, path.stat).st_size
+                # A pack holds several shards.
+                expected = sum(other.bytes for other in records if other.name == record.name)
                 raise CheckpointError(
                     f"{path} is damaged: it has {size} bytes instead of {expected}; "
                     "restore an older checkpoint"
@@ -365,7 +364,14 @@ def not_skipped(error: CheckpointError, folder: Path) -> StorageError:
 
 
 def _entry(folder: Path, text: bytes | None = None) -> Entry:
-    manifest = Manifest.decode(read_file(folder / MANIFEST) if text is None else text)
+    try:
+        manifest = Manifest.decode(read_file(folder / MANIFEST) if text is None else text)
+    except MemoryError as error:  # It may be intact, so it must not be skipped as damaged.
+        raise StorageError(f"{folder / MANIFEST} does not fit in memory") from error
+    except StorageError:
+        raise
+    except CheckpointError as error:
+        raise CheckpointError(f"{folder}: {error}") from error
     return Entry(manifest.step, _numbers(folder)[0], folder, manifest)
 
 

@@ -1,8 +1,9 @@
-"""Atomic, durable file replacement."""
+"""Read whole files of a bounded size, and replace files atomically and durably."""
 
 import errno
 import os
 import secrets
+import stat
 import tempfile
 from collections.abc import Iterable
 from contextlib import suppress
@@ -15,6 +16,23 @@ PART = ".part"
 NO_LOCKS = frozenset({errno.ENOLCK, errno.ENOSYS, errno.ENOTSUP, 524})
 #: Errors from file systems that neither support nor need ``fsync`` on a directory.
 _SYNC_NOT_NEEDED = {errno.EINVAL, errno.ENOTSUP}
+#: The size limit of a manifest, in bytes. Real ones take a few hundred bytes per rank or shard.
+LARGEST_MANIFEST = 800_000_000
+
+
+def read_bounded(path: Path, limit: int) -> bytes:
+    """Return the content of a file or a pipe.
+
+    Raises:
+        OSError: It cannot be read, or has more than ``limit`` bytes (``EFBIG``).
+    """
+    with path.open("rb") as file:
+        status = os.fstat(file.fileno())
+        if status.st_size <= limit:
+            content = file.read(-1 if stat.S_ISREG(status.st_mode) else limit + 1)
+            if len(content) <= limit:
+                return content
+    raise OSError(errno.EFBIG, f"it is larger than {limit:,} bytes", str(path))
 
 
 def replace_file(

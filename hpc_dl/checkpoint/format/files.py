@@ -16,7 +16,7 @@ from typing import NamedTuple, TypeVar
 
 import xxhash
 
-from hpc_dl.core.files import replace_file, sync_folder
+from hpc_dl.core.files import LARGEST_MANIFEST, read_bounded, replace_file, sync_folder
 from hpc_dl.core.retries import retry
 from hpc_dl.errors import CheckpointError
 
@@ -102,10 +102,12 @@ def read_file(path: Path) -> bytes:
         CheckpointError: It cannot be read.
     """
     try:
-        return retry(path.read_bytes, path)
+        return retry(lambda: read_bounded(path, LARGEST_MANIFEST), path)
     except FileNotFoundError:
         raise
     except OSError as error:
+        if error.errno == errno.EFBIG:
+            raise CheckpointError(f"{path.name} is damaged: {error.strerror}") from error
         raise disk_error("read", path, error) from error
 
 

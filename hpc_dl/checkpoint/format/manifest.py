@@ -23,7 +23,8 @@ import xxhash
 from numpy.typing import NDArray
 
 from hpc_dl import __version__
-from hpc_dl.checkpoint.format.tensors import type_of
+from hpc_dl.checkpoint.format.tensors import MALFORMED, check_shape, check_sizes, type_of
+from hpc_dl.checkpoint.format.tree import parse_structure
 from hpc_dl.errors import CheckpointError
 from hpc_dl.observe.divergence import Divergence
 from hpc_dl.observe.provenance import git_commit, versions
@@ -295,7 +296,7 @@ class Manifest:
             read = json.loads(text.decode())
             checksum, schema, writer = read.pop("xxh3"), read["schema"], read["written_by"]
             whole = checksum == _checksum(read)
-        except (ValueError, TypeError, KeyError, AttributeError, RecursionError) as error:
+        except MALFORMED as error:
             raise CheckpointError("its manifest is damaged: it is not valid JSON") from error
         if not whole:
             raise CheckpointError("its manifest is damaged: it does not match its checksum")
@@ -307,7 +308,7 @@ class Manifest:
         del read["written_by"]
         try:
             return _checked(read)
-        except (ValueError, TypeError, LookupError, OverflowError, zlib.error) as error:
+        except (*MALFORMED, zlib.error) as error:
             raise CheckpointError(f"its manifest is inconsistent: {error}") from error
 
 
@@ -319,9 +320,12 @@ def _checksum(text: Mapping[str, Any]) -> str:
 def _checked(read: dict[str, Any]) -> Manifest:
     """Build a manifest from JSON, and check its consistency."""
     files = tuple(FileRecord(*record) for record in read["files"])
-    if len(files) != read["size"] or any("/" in record.name for record in files):
+    if len(files) != read["size"] or any("/" in f.name or not f.name.isprintable() for f in files):
         raise ValueError(f"invalid file list {[record.name for record in files]}")
     rooms = [file.bytes for file in files]
+    check_sizes([read["size"], *rooms])
+    for dtype, shape, _ in (*read["equal"].values(), *read.get("divided", {}).values()):
+        check_shape(shape, type_of(dtype))
     equal, divided = {}, {}
     for path, (dtype, shape, pieces) in read["equal"].items():
         equal[path] = TensorRecord(dtype, tuple(shape), _pieces(path, dtype, shape, pieces, rooms))
@@ -339,10 +343,17 @@ def _checked(read: dict[str, Any]) -> Manifest:
             checked[key] = table
         divided[path] = DividedRecord(dtype, tuple(shape), checked[key])
     offsets = tuple(read.get("offsets", ()))
-    if len(offsets) not in (0, len(files)) or any((offset or 0) < 0 for offset in offsets):
+    check_sizes(offset for offset in offsets if offset is not None)
+    if len(offsets) not in (0, len(files)):
         raise ValueError("its offsets do not match its files")
     records = {"files": files, "equal": equal, "divided": divided, "offsets": offsets}
-    return Manifest(**{**read, **records})
+    manifest = Manifest(**{**read, **records})
+    parse_structure(json.dumps(manifest.union), manifest.size)
+    mark = manifest.divergence
+    steps = [manifest.step] if mark is None else [manifest.step, mark.step, mark.earliest]
+    if not all(isinstance(step, int) for step in steps):
+        raise ValueError("a step is not an integer")
+    return manifest
 
 
 def _pieces(
@@ -350,8 +361,9 @@ def _pieces(
 ) -> tuple[FilePiece, ...]:
     """Return a tensor's pieces, after checking that they are contiguous and fit their files."""
     end, found = 0, tuple(FilePiece(*piece) for piece in pieces)
+    check_sizes(itertools.chain.from_iterable(found))
     for piece in found:
-        room = rooms[piece.file] if 0 <= piece.file < len(rooms) else 0
+        room = rooms[piece.file] if piece.file < len(rooms) else 0
         if piece.first != end or not 0 < piece.elements * type_of(dtype).itemsize <= room:
             raise ValueError(f"the pieces of {path!r} do not fit")
         end += piece.elements

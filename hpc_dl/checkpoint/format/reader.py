@@ -95,11 +95,13 @@ class CheckpointFiles:
 
     def state(self, rank: int) -> Any:
         """Return the nested state of a rank that saved, with a `TensorInFiles` for each tensor."""
-        return unflatten(read_structure(self.file(rank)), _Tensors(self, rank))
+        what = f"the state in {self._folder / self.manifest.files[rank].name}"
+        return unflatten(read_structure(self.file(rank)), _Tensors(self, rank), what=what)
 
     def union(self) -> Any:
         """Return the nested state with the entries of all ranks, or None if all have the same."""
-        return unflatten(self.manifest.union, _Tensors(self, 0))
+        what = f"the state in the manifest of {self._folder}"
+        return unflatten(self.manifest.union, _Tensors(self, 0), what=what)
 
     def tensors(self) -> dict[tuple[str, ...], tuple[str, "TensorInFiles"]]:
         """Return the path and the tensor at each position in the union of the ranks' states.

@@ -22,7 +22,7 @@ from hpc_dl.checkpoint.format.tensors import (
     type_of,
     write_tensors,
 )
-from hpc_dl.checkpoint.format.tree import Flat, Json
+from hpc_dl.checkpoint.format.tree import Flat, Json, parse_structure
 from hpc_dl.checkpoint.snapshot import DeviceTensor
 
 #: Smaller tensors are not split among writers.
@@ -201,6 +201,6 @@ def read_own(file: TensorFile, paths: Container[str] | None = None) -> Flat:
 def read_structure(file: TensorFile) -> Json:
     """Read the structure of the state of the rank that wrote a file."""
     try:
-        return json.loads(file.metadata[STRUCTURE])
+        return parse_structure(file.metadata[STRUCTURE])
     except (KeyError, ValueError, RecursionError) as error:
         raise file.damaged("its header lacks the structure of the state") from error

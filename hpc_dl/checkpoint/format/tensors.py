@@ -6,7 +6,7 @@ all tensors without a gap. Source: https://huggingface.co/docs/safetensors, "For
 
 import json
 import math
-from collections.abc import Callable, Container, Iterator, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple, Self
 
@@ -57,6 +57,10 @@ _TYPE_OF = "type of "
 PART_BYTES = 16 << 20
 #: The library refuses longer headers.
 _LONGEST_HEADER = 100_000_000
+#: The errors of code that uses JSON with other types or values than it expects.
+MALFORMED = (ValueError, TypeError, LookupError, AttributeError, OverflowError, RecursionError)
+#: The limit of NumPy.
+_MOST_DIMENSIONS = 64
 
 
 def type_name(dtype: Type) -> str:
@@ -83,13 +87,13 @@ def type_of(name: str) -> Type:
     """Return the dtype for a name from `type_name`.
 
     Raises:
-        ValueError: There is none, or it has objects or fields.
+        ValueError: There is none, or it has objects, fields or a shape.
     """
     try:
         dtype = type_named(name)
-    except TypeError as error:
+    except (TypeError, SyntaxError) as error:  # NumPy evaluates the shape in "(2,)f4".
         raise ValueError(f"{name!r} is not a dtype of NumPy or ml_dtypes") from error
-    if dtype.hasobject or dtype.fields is not None:
+    if dtype.hasobject or dtype.fields is not None or dtype.shape:
         raise ValueError(f"{name!r} is not a numeric dtype")
     return dtype
 
@@ -287,7 +291,7 @@ class TensorFile:
                 name: _location(entry, metadata.get(_TYPE_OF + name), 8 + length)
                 for name, entry in header.items()
             }
-        except (ValueError, TypeError, KeyError, AttributeError, RecursionError) as error:
+        except MALFORMED as error:
             raise self.damaged(f"its header is inconsistent ({error})") from error
         end = 8 + length
         for location in sorted(locations.values(), key=lambda found: (found.begin, found.nbytes)):
@@ -313,12 +317,28 @@ class TensorFile:
         self.close()
 
 
+def check_sizes(numbers: Iterable[object]) -> None:
+    """Raise ``ValueError`` unless all values are sizes or offsets, of which two add up in int64."""
+    if not all(type(number) is int and 0 <= number < 2**62 for number in numbers):
+        raise ValueError("a size is not a number")
+
+
+def check_shape(shape: Sequence[int], dtype: Type) -> None:
+    """Raise ``ValueError`` unless NumPy can represent an array of this shape."""
+    if len(shape) > _MOST_DIMENSIONS:
+        raise ValueError(f"a shape has {len(shape)} dimensions")
+    check_sizes(shape)
+    # NumPy limits the product of the nonzero dimensions even for an empty array.
+    if math.prod(number for number in shape if number) * max(1, dtype.itemsize) >= 2**63:
+        raise ValueError(f"{shape} is too large")
+
+
 def _location(entry: Mapping[str, Any], true_type: str | None, data: int) -> TensorLocation:
     """Validate a header entry; raises ``ValueError``, ``TypeError`` or ``KeyError``."""
     dtype, shape = type_named(_ALL_TYPES[entry["dtype"]]), tuple(entry["shape"])
     begin, end = entry["data_offsets"]
-    if not all(type(number) is int and 0 <= number < 2**63 for number in (*shape, begin, end)):
-        raise ValueError("a size is not a number")
+    check_sizes((begin, end))
+    check_shape(shape, dtype)
     if math.prod(shape) * dtype.itemsize != end - begin:
         raise ValueError(f"{shape} and {dtype} do not fit {end - begin} bytes")
     if true_type is not None:
@@ -326,9 +346,6 @@ def _location(entry: Mapping[str, Any], true_type: str | None, data: int) -> Ten
         if entry["dtype"] != "U8" or shape[-1:] != (dtype.itemsize,):
             raise ValueError(f"{shape} cannot be {dtype}")
         shape = shape[:-1]
-    # NumPy limits the product of the nonzero dimensions even for an empty array.
-    if math.prod(number for number in shape if number) * dtype.itemsize >= 2**63:
-        raise ValueError(f"{shape} is too large")
     return TensorLocation(dtype, shape, data + begin, end - begin)
 
 

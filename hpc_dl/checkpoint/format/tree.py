@@ -23,7 +23,7 @@ import numpy as np
 
 from hpc_dl.checkpoint.format.containers import Code, build_container, describe_container
 from hpc_dl.checkpoint.format.layouts import TensorComponents, strides_of, take_apart, with_strides
-from hpc_dl.checkpoint.format.tensors import Array, is_ml_dtype, type_name, type_of
+from hpc_dl.checkpoint.format.tensors import MALFORMED, Array, is_ml_dtype, type_name, type_of
 from hpc_dl.core.arrays import TensorShard, torch_view
 from hpc_dl.errors import CheckpointError
 
@@ -193,6 +193,31 @@ def content_of(node: dict[str, Json]) -> tuple[str, Json]:
     return kind, value
 
 
+def parse_structure(text: str, ranks: int = 0) -> Json:
+    """Parse the JSON of a structure, and check what `tensor_paths` relies on.
+
+    Args:
+        ranks: The world size, if a tensor may be given as a path and a rank.
+
+    Raises:
+        ValueError: It is malformed.
+    """
+
+    def checked(node: dict[str, Json]) -> Json:
+        match content_of(node):
+            case "dict", list(items) if all(type(x) is list and len(x) == 2 for x in items):
+                pass
+            case "array" | "torch", str():
+                pass
+            case "array" | "torch", [str(), int(rank)] if 0 <= rank < ranks:
+                pass
+            case "dict" | "array" | "torch" as kind, _:
+                raise ValueError(f"a node of type {kind} is malformed")
+        return node
+
+    return json.loads(text, object_hook=checked)
+
+
 def has_later_types(node: Json) -> bool:
     """Return whether a structure has types that releases before schema 4 cannot rebuild."""
     if isinstance(node, dict):
@@ -281,6 +306,7 @@ def unflatten(
     structure: Json,
     tensors: Mapping[Any, Any],
     places: Mapping[str, ShardPosition] = MappingProxyType({}),
+    what: str = "the state",
 ) -> Any:
     """Rebuild a nested state: the inverse of `flatten`.
 
@@ -288,6 +314,7 @@ def unflatten(
         structure: From `flatten`.
         tensors: NumPy arrays by path; they are not copied. A `LazyTensor` stays one.
         places: The positions of the arrays that are shards.
+        what: The name of the state in error messages.
 
     Returns:
         The state; torch's tensors on the CPU, those of TensorFlow and Keras as NumPy arrays.
@@ -365,8 +392,8 @@ def unflatten(
 
     try:
         return build(structure)
-    except (ValueError, TypeError, KeyError, AttributeError, RuntimeError) as error:
-        raise CheckpointError(f"the state cannot be rebuilt: {error!r}") from error
+    except (*MALFORMED, RuntimeError, struct.error) as error:
+        raise CheckpointError(f"{what} cannot be rebuilt: {error!r}") from error
 
 
 @runtime_checkable

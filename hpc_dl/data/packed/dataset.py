@@ -3,6 +3,7 @@
 import hashlib
 import io
 import json
+import math
 import operator
 import os
 import sys
@@ -288,7 +289,23 @@ def _names(given: Collection[str]) -> tuple[str, ...]:
 
 
 def _array(content: bytes) -> Any:
-    return np.lib.format.read_array(io.BytesIO(content), allow_pickle=False)
+    try:
+        return np.lib.format.read_array(io.BytesIO(content), allow_pickle=False)
+    except MemoryError:
+        if _declared_bytes(content) <= len(content):
+            raise
+        raise ValueError("the array is shorter than its header says") from None
+    except Exception as error:  # NumPy evaluates the header as Python, which fails in many ways.
+        raise ValueError(str(error)) from error
+
+
+def _declared_bytes(content: bytes) -> int:
+    """Return the size of the array in a ``.npy`` file, according to its header."""
+    file, npy = io.BytesIO(content), np.lib.format
+    is_first_version = npy.read_magic(file) == (1, 0)
+    read_header = npy.read_array_header_1_0 if is_first_version else npy.read_array_header_2_0
+    shape, _, dtype = read_header(file)
+    return abs(math.prod(shape)) * dtype.itemsize
 
 
 #: Decoders by column type. Each raises ``ValueError`` for invalid content.

@@ -16,6 +16,7 @@ import numpy as np
 import xxhash
 from numpy.typing import NDArray
 
+from hpc_dl.core.files import read_bounded
 from hpc_dl.core.retries import is_transient, retry
 from hpc_dl.data.packed.manifest import Shard
 from hpc_dl.data.packed.tar import Sample, decode_sample, read_sample
@@ -39,18 +40,21 @@ def read_index(folder: str | os.PathLike[str], shard: Shard) -> Offsets:
     """Return the ``shard.samples + 1`` offsets of a shard.
 
     Raises:
-        DataError: The index is missing, or differs from its checksum.
+        DataError: The index is missing or damaged.
     """
     path = Path(folder, shard.index)
     try:
-        content = retry(path.read_bytes, path)
+        content = retry(lambda: read_bounded(path, shard.index_bytes), path)
     except OSError as error:
         raise DataError(f"{path}: cannot be read ({error.strerror}); {_REPAIR}") from error
     size = 8 * (shard.samples + 1)
     header = 10 + int.from_bytes(content[8:10], "little")
     if xxhash.xxh3_128_hexdigest(content) != shard.index_checksum or len(content) != header + size:
         raise DataError(f"{path} is damaged: it does not match the manifest; {_REPAIR}")
-    return np.frombuffer(content, "<u8", offset=header)
+    offsets = np.frombuffer(content, "<u8", offset=header)
+    if (offsets[1:] < offsets[:-1]).any() or offsets.item(-1) > shard.bytes:
+        raise DataError(f"{path} is damaged: its offsets do not fit {shard.path}; {_REPAIR}")
+    return offsets
 
 
 class ShardFile:
@@ -184,10 +188,10 @@ def verify_shard(
         digest, path = xxhash.xxh3_128(), folder / name
         try:
             with open(path, "rb", buffering=0) as file:
-                while chunk := file.read(_CHUNK):
+                while file.tell() <= size and (chunk := file.read(_CHUNK)):
                     digest.update(chunk)
                     report(len(chunk))
-                found = file.tell()
+                found = file.seek(0, os.SEEK_END)
         except OSError as error:
             wrong.append(f"{path}: cannot be read ({error.strerror})")
             continue

@@ -12,7 +12,7 @@ from itertools import accumulate
 from pathlib import Path, PurePosixPath
 from typing import Any, Literal, get_args
 
-from hpc_dl.core.files import replace_file
+from hpc_dl.core.files import LARGEST_MANIFEST, read_bounded, replace_file
 from hpc_dl.core.retries import retry
 from hpc_dl.data.listing import TEST
 from hpc_dl.errors import DataError, OptionError
@@ -151,7 +151,7 @@ def read_manifest(folder: str | os.PathLike[str]) -> DatasetManifest:
     """
     path = Path(folder, MANIFEST)
     try:
-        content = retry(path.read_bytes, path)
+        content = retry(lambda: read_bounded(path, LARGEST_MANIFEST), path)
     except (FileNotFoundError, NotADirectoryError):
         raise DataError(_why_no_manifest(Path(folder))) from None
     except OSError as error:
@@ -162,7 +162,12 @@ def read_manifest(folder: str | os.PathLike[str]) -> DatasetManifest:
             raise ValueError(f"its format is {stored['format']!r}")
         if stored["version"] <= VERSION:
             return _parse(stored)
-    except (ValueError, TypeError, KeyError, AttributeError) as error:
+    except MemoryError as error:
+        raise DataError(
+            f"{path} ({len(content):,} bytes) does not fit in memory; request more memory, or "
+            "copy the dataset again if the file is damaged"
+        ) from error
+    except (ValueError, TypeError, KeyError, AttributeError, RecursionError) as error:
         reason = f"it lacks {error}" if isinstance(error, KeyError) else error
         raise DataError(f"{path} is damaged ({reason}); copy or pack the dataset again") from error
     raise DataError(
@@ -197,13 +202,18 @@ def _parse(stored: dict[str, Any]) -> DatasetManifest:
         for one in stored["columns"]
     )
     for column in columns:
+        if not all(isinstance(text, str) for text in (column.name, *column.suffixes)):
+            raise ValueError(f"the name or a suffix of column {column.name!r} is not a string")
         if column.type not in get_args(ColumnType):
             raise ValueError(f"column {column.name!r} has the unknown type {column.type!r}")
     for name in stored["splits"]:
         if "/" in name or "\0" in name:  # files are named after it
             raise ValueError(f"{name!r} is not a valid split name")
     splits = {name: tuple(map(_parse_shard, shards)) for name, shards in stored["splits"].items()}
-    return DatasetManifest(columns, splits, dict(stored["details"]))
+    manifest = DatasetManifest(columns, splits, dict(stored["details"]))
+    if manifest.samples() >= 2**63:
+        raise ValueError("it has too many samples")
+    return manifest
 
 
 def _parse_shard(stored: dict[str, Any]) -> Shard:
@@ -211,6 +221,8 @@ def _parse_shard(stored: dict[str, Any]) -> Shard:
     for path in map(PurePosixPath, (shard.path, shard.index)):
         if path.is_absolute() or ".." in path.parts or not path.parts:
             raise ValueError(f"{str(path)!r} is outside the dataset")
+    if b"\0" in os.fsencode(shard.path + shard.index):
+        raise ValueError(f"the path of {shard.path!r} or its index contains NUL")
     for number in (shard.samples, shard.bytes, shard.index_bytes):
         if not isinstance(number, int) or number < 1:
             raise ValueError(f"{shard.path} has {number!r} as a size")
