@@ -5,6 +5,7 @@ that their own launchers would set.
 """
 
 import binascii
+import itertools
 import json
 import re
 import zlib
@@ -14,7 +15,12 @@ from typing import NamedTuple
 
 from hpc_dl.core.launcher_env import EXPECTED_SIZE, FLUX, RankPlacement
 from hpc_dl.core.task_map import TaskMap, allocated_slots, find_task_map
+from hpc_dl.errors import OptionError
 
+#: A list that expands to more hosts than this is a typo, and could exhaust the memory.
+MAX_HOSTS = 1_000_000
+#: The limit of DNS.
+_LONGEST_HOST_NAME = 255
 #: Set by launchers: the hosts, as ``host:ranks,host:ranks``, and a free port on the first one.
 LAUNCH_HOSTS, LAUNCH_PORT = "HPC_DL_LAUNCH_HOSTS", "HPC_DL_LAUNCH_PORT"
 #: Set by job scripts: rank 0's address on the network that the site profile names.
@@ -261,29 +267,70 @@ def find_other_node(place: RankPlacement, environ: Mapping[str, str]) -> str:
     return nodes[0 if find_position(place, nodes, environ).node else 1].name
 
 
+def host_patterns(text: str) -> list[str]:
+    """Split a Slurm host list at the commas outside brackets."""
+    return re.findall(r"(?:[^,\[]+|\[[^\[\]]*\]|\[)+", text)
+
+
 def expand_hosts(text: str) -> list[str]:
     """Expand a Slurm host list.
+
+    Raises:
+        OptionError: A range is malformed, or there are more than `MAX_HOSTS` hosts.
 
     >>> expand_hosts("login,n[09-11,20]")
     ['login', 'n09', 'n10', 'n11', 'n20']
     """
-    found = []
-    for word in re.findall(r"(?:[^,\[]|\[[^\]]*\])+", text):
-        before, bracket, rest = word.partition("[")
-        if not bracket:
-            found.append(word)
-            continue
-        ranges, _, after = rest.partition("]")
-        for part in ranges.split(","):
-            first, _, last = part.partition("-")
-            for number in range(int(first), int(last or first) + 1):
-                found += expand_hosts(f"{before}{number:0{len(first)}}{after}")
+    found: list[str] = []
+    try:
+        for pattern in host_patterns(text):
+            found += _expand(pattern, MAX_HOSTS - len(found)) if "[" in pattern else [pattern]
+    except ValueError as error:
+        raise OptionError(f"the host list {text[:100]!r} is invalid: {error}") from None
     return found
 
 
+def _expand(pattern: str, limit: int) -> list[str]:
+    """Return the hosts of a name with ranges; raises ``ValueError`` for more than ``limit``."""
+    prefix, *groups = pattern.split("[")
+    choices, count, length = [[prefix]], 1, len(prefix)
+    for group in groups:
+        ranges, bracket, suffix = group.partition("]")
+        if not bracket:
+            raise ValueError("a bracket is not closed")
+        bounds = [_parse_range(part) for part in ranges.split(",")]
+        count *= sum(last - first + 1 for first, last, _ in bounds)
+        length += max(max(width, len(str(last))) for _, last, width in bounds) + len(suffix)
+        if count > limit:
+            raise ValueError(f"it expands to more than {MAX_HOSTS:,} hosts")
+        if length > _LONGEST_HOST_NAME:
+            raise ValueError(f"a name has more than {_LONGEST_HOST_NAME} characters")
+        numbers = [f"{n:0{width}}" for first, last, width in bounds for n in range(first, last + 1)]
+        choices += [numbers, [suffix]]
+    return list(map("".join, itertools.product(*choices)))
+
+
+def _parse_range(text: str) -> tuple[int, int, int]:
+    """Return the first and last number of a range, and the width to which they are padded."""
+    first, _, last = text.partition("-")
+    last = last or first
+    if not (first.isdecimal() and last.isdecimal() and int(first) <= int(last)):
+        raise ValueError(f"{text[:20]!r} is not a number or an ascending range such as 01-04")
+    return int(first), int(last), len(first)
+
+
 def expand_counts(text: str) -> list[int]:
-    """Expand a Slurm task count such as ``2(x3),1``."""
+    """Expand a Slurm task count such as ``2(x3),1``.
+
+    Raises:
+        OptionError: A count or the number of nodes is impossibly large.
+    """
     pairs = re.findall(r"(\d+)(?:\(x(\d+)\))?", text)
+    if re.search(r"\d{19}", text) or sum(int(times or 1) for _, times in pairs) > MAX_HOSTS:
+        raise OptionError(
+            f"Slurm's counts per node, {text[:100]!r}, are too large; expected a list such as "
+            f"2(x3),1 for at most {MAX_HOSTS:,} nodes"
+        )
     return [int(count) for count, times in pairs for _ in range(int(times or 1))]
 
 

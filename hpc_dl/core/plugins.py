@@ -7,6 +7,7 @@ entry point in the registry's group, under the name that spec strings use.
 import importlib
 import importlib.metadata
 import logging
+import sys
 from collections.abc import Callable, Mapping
 from functools import cached_property
 from typing import Any, Generic, TypeVar, get_type_hints
@@ -132,7 +133,7 @@ def typed_value(wanted: Any, key: str, value: Any) -> Any:
     Raises:
         OptionError: The value has the wrong type.
     """
-    if wanted is float and type(value) is int:
+    if wanted is float and type(value) is int and abs(value) <= sys.float_info.max:
         return float(value)
     if wanted in (bool, int, float, str) and type(value) is not wanted:
         raise OptionError(f"option {key}={value!r}: give a {wanted.__name__}")

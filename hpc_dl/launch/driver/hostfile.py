@@ -6,23 +6,23 @@ up.
 """
 
 import codecs
-import math
+import io
 import os
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 
-from hpc_dl.core.framework_variables import expand_hosts
+from hpc_dl.core.files import read_bounded
+from hpc_dl.core.framework_variables import MAX_HOSTS, expand_hosts, host_patterns
 from hpc_dl.errors import OptionError
 
-#: A range that expands to more hosts than this is a typo, and could exhaust the memory.
-MAX_HOSTS = 1_000_000
+#: The limits of a host file and of one line. They leave room for a line per core of any cluster.
+_LARGEST_FILE, _LONGEST_LINE = 250_000_000, 4_000_000
 _FORMATS = "write HOST, HOST:SLOTS or HOST slots=SLOTS, as in node1:4 or node[01-04] slots=4"
 _RANGES = re.compile(r"\[([0-9]+(?:-[0-9]+)?(?:,[0-9]+(?:-[0-9]+)?)*)\]")
 #: A leading dash would make the name an option of ssh.
 _NAME = re.compile(r"(?:\w[\w.-]*@)?\w[\w.-]*", re.ASCII)
 _NUMBER = re.compile(r"[0-9]{1,9}")
-_COMMA = re.compile(r",(?![^\[]*\])")
 #: Open MPI's keywords for the number of slots, and for their upper limit.
 _SLOTS, _MAX_SLOTS = ("slots", "cpu", "count"), ("max_slots", "slots_max")
 _FILE_NAME = re.compile(r"(.*[_.-])?(hosts|nodes|(host|machine|node)_?file)|.*\.txt")
@@ -64,12 +64,13 @@ def read_hostfile(path: Path) -> dict[str, int]:
         OptionError: The file cannot be read, has an invalid line, or lists no host.
     """
     try:
-        content = path.read_bytes()
+        content = read_bounded(path, _LARGEST_FILE)
     except OSError as error:
         raise OptionError(f"cannot read the host file {path}: {error.strerror}") from error
     is_utf16 = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     # Host names are ASCII, so the encoding of comments does not matter.
-    lines = re.split(r"\r\n?|\n", content.decode("utf-16" if is_utf16 else "utf-8-sig", "replace"))
+    text = io.TextIOWrapper(io.BytesIO(content), "utf-16" if is_utf16 else "utf-8-sig", "replace")
+    lines = iter(lambda: text.readline(_LONGEST_LINE + 1), "")
     hosts = _parse_lines((f"{path}, line {n}: ", line) for n, line in enumerate(lines, 1))
     if not any(hosts.values()):
         raise OptionError(f"the host file {path} lists no host with a slot; {_FORMATS}")
@@ -112,29 +113,36 @@ def fill_hosts(hosts: Sequence[tuple[str, int]], ranks: int | None) -> list[str]
 def _parse_lines(lines: Iterable[tuple[str, str]]) -> dict[str, int]:
     """Parse pairs of a prefix for error messages and a line."""
     hosts: dict[str, int] = {}
+    # A file may have a line for each slot, so a line's first host is not counted here.
+    expanded = 0
     for where, line in lines:
         try:
-            entries = _parse_line(line)
+            for number, (name, slots) in enumerate(_parse_line(line)):
+                hosts[name] = hosts.get(name, 0) + slots
+                expanded += number > 0
+                if expanded > MAX_HOSTS or len(hosts) > MAX_HOSTS:
+                    raise ValueError(f"there are more than {MAX_HOSTS:,} hosts")
         except ValueError as error:
-            raise OptionError(f"{where}{line.strip()[:200]!r}: {error}; {_FORMATS}") from None
-        for name, slots in entries:
-            hosts[name] = hosts.get(name, 0) + slots
+            raise OptionError(
+                f"{where}{line.strip()[:200]!r}: {error!s:.300}; {_FORMATS}"
+            ) from None
     return hosts
 
 
-def _parse_line(line: str) -> list[tuple[str, int]]:
-    words = re.sub(r"\s*([,=])\s*", r"\1", line.partition("#")[0]).split()
+def _parse_line(line: str) -> Iterator[tuple[str, int]]:
+    if len(line) > _LONGEST_LINE:
+        raise ValueError(f"the line has more than {_LONGEST_LINE:,} characters")
+    text = " ".join(line.partition("#")[0].split())
+    words = re.sub(r" ?([,=]) ?", r"\1", text).split()
     if not words:
-        return []
+        return
     default = _parse_slots(words[1:])
-    entries = []
-    for entry in filter(None, _COMMA.split(words[0])):
+    for entry in host_patterns(words[0]):
         pattern, colon, number = entry.partition(":")
         if colon and default is not None:
             raise ValueError("the number of slots is given twice")
         slots = _parse_number(number) if colon else 1 if default is None else default
-        entries += [(name, slots) for name in _expand(pattern)]
-    return entries
+        yield from ((name, slots) for name in _expand(pattern))
 
 
 def _parse_slots(words: list[str]) -> int | None:
@@ -165,12 +173,4 @@ def _expand(pattern: str) -> list[str]:
     """Return the hosts of a name that may contain Slurm ranges."""
     if not _NAME.fullmatch(_RANGES.sub("0", pattern)):
         raise ValueError(f"{pattern!r} is not a host name")
-    sizes = []
-    for ranges in _RANGES.findall(pattern):
-        bounds = [[int(end) for end in part.split("-")] for part in ranges.split(",")]
-        if any(ends[0] > ends[-1] for ends in bounds):
-            raise ValueError(f"the range [{ranges}] is descending")
-        sizes.append(sum(ends[-1] - ends[0] + 1 for ends in bounds))
-    if math.prod(sizes) > MAX_HOSTS:
-        raise ValueError(f"{pattern!r} expands to more than {MAX_HOSTS:,} hosts")
     return expand_hosts(pattern)

@@ -1,5 +1,6 @@
 """The size limits and slots of an elastic job, with exponential backoff for slots that fail."""
 
+import re
 import sys
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -36,7 +37,7 @@ def parse_limits(text: str) -> WorldSizeRange:
     (WorldSizeRange(least=2, most=8), WorldSizeRange(least=2, most=None))
     """
     least, _, most = text.partition(":")
-    if not (least.isdigit() and (most or "1").isdigit()) or int(least) < 1:
+    if not re.fullmatch(r"\d{1,20}(:\d{0,20})?", text) or int(least) < 1:
         raise OptionError(
             f"--elastic {text!r}: expected the minimum and maximum number of ranks as MIN:MAX, "
             "such as 2:8, or only MIN"
