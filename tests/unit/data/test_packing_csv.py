@@ -98,6 +98,16 @@ def test_a_table_is_read_the_same_however_it_is_saved(seed: int, tmp_path: Path)
             ["line 2: is a row of units", {"a": 1, "b": 2}, {"a": 3, "b": 4}],
             "",
         ),
+        (
+            "a,b,c,d\n,-,-,\nx,1,2,y",
+            {},
+            ["line 2: is a row of units", {"a": "x", "b": 1, "c": 2, "d": "y"}],
+            "",
+        ),
+        ("a,b\nx,-\ny,1", {}, [{"a": "x", "b": None}, {"a": "y", "b": 1}], ""),
+        pytest.param(
+            "a;b\n1;1" + ",000" * 2000, {}, [{"a": 1, "b": "1" + ",000" * 2000}], "", id="digits"
+        ),
         ('a, b\nx, y\nz,"w"\n', {}, [{"a": "x", "b": "y"}, {"a": "z", "b": "w"}], ""),
         ("a,b\na,b\n1,2\n", {}, ["line 2: repeats the header", {"a": 1, "b": 2}], ""),
         (
@@ -134,6 +144,7 @@ def test_cells(content, options, expected, warning: str, tmp_path: Path, caplog)
         ("a\n1\n", {"delimiter": "ab"}, "pass one character"),
         ("a,b\n", {}, "no samples"),
         ("", {}, "no samples"),
+        pytest.param("a" + "," * 10**6, {}, "a.csv has 1,000,001 columns", id="wide"),
     ],
 )
 def test_ambiguous_and_malformed_files(content, options, message: str, tmp_path: Path) -> None:

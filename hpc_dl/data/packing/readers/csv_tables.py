@@ -28,8 +28,9 @@ from hpc_dl.data.packing.values import naming_memory_errors, too_large
 from hpc_dl.data.text.schema import has_conversations
 from hpc_dl.errors import DataError, OptionError
 
+_DASHES = {"-", "\u2013", "\u2014"}
 #: Missing values in a column of numbers or booleans. In a text column they are text.
-_MISSING = {"na", "n/a", "#n/a", "#na", "<na>", "null", "none", "\\n", "?", "-", "\u2013", "\u2014"}
+_MISSING = {"na", "n/a", "#n/a", "#na", "<na>", "null", "none", "\\n", "?", *_DASHES}
 _BOOLEANS = {"true": True, "false": False}
 #: Spaces and apostrophes that group digits, and the typographic minus sign.
 _PLAIN = str.maketrans(dict.fromkeys(" '\u2019\u00a0\u202f\u2009") | {"\u2212": "-"})
@@ -37,7 +38,8 @@ _PLAIN = str.maketrans(dict.fromkeys(" '\u2019\u00a0\u202f\u2009") | {"\u2212": 
 
 def _number(decimal: str, group: str) -> re.Pattern[str]:
     # A leading zero marks an identifier, such as a postal code, and so do more than 19 digits.
-    grouped = rf"[1-9]\d{{0,2}}(?:[{group} '\u2019\u00a0\u202f\u2009]\d{{3}})+"
+    # A hundred groups of digits still fit into a float.
+    grouped = rf"[1-9]\d{{0,2}}(?:[{group} '\u2019\u00a0\u202f\u2009]\d{{3}}){{1,100}}"
     whole = rf"0|[1-9]\d{{0,18}}|{grouped}"
     digits = rf"(?:{whole})(?P<fraction>[{decimal}]\d*)?|(?P<bare>[{decimal}]\d+)"
     return re.compile(
@@ -174,6 +176,8 @@ _MARKS = {
 _DELIMITERS = "\t;|,"
 #: The number of records from which the layout is detected.
 _SAMPLE = 100
+#: Each column takes about a kilobyte of memory, even if it is empty.
+_MOST_COLUMNS = 1_000_000
 _WORKBOOKS = (b"PK\x03\x04", b"\xd0\xcf\x11\xe0")
 #: Decimal fractions and file names, which are values and not column names.
 _VALUE = re.compile(r"[-+]?\d*[.,]\d+(e[-+]?\d+)?|.+\.(jpe?g|png|tiff?|wav|flac|mp3|npy)", re.I)
@@ -316,6 +320,11 @@ def detect_layout(
         with closing(read_records(layout, start, options)) as found:
             next(found, None)  # raises what the sample suppressed
         return layout, start
+    if not options.header and (width := _width(records)[0]) > _MOST_COLUMNS:
+        raise DataError(
+            f"{path} has {width:,} columns, so its line breaks may be missing; if it is a table, "
+            "pass the line of its column names with --header"
+        )
     number = 0 if options.header else _first_full_row(records)
     header = records[number]
     if number:
@@ -361,7 +370,7 @@ def _encoding(path: str, options: PackOptions) -> tuple[str, int]:
         if given != "utf-8":
             return given, 0
         # The first non-ASCII character decides. A later error in UTF-8 means a damaged file.
-        while head and head.isascii():
+        while head and head.isascii() and b"\0" not in head:
             head = file.read(1 << 20)
         sample = (head + file.read(4096)).lstrip(bytes(range(128)))[:4096].decode(errors="replace")
     if not sample.startswith("\ufffd") or sample[:1].encode() in head:
@@ -464,9 +473,9 @@ def _check_header(path: str, header: CsvRecord, rows: Sequence[CsvRecord]) -> No
     numbers = [int(cell) for cell in cells if re.fullmatch(r"-?[0-9]{1,18}", cell)]
     # Years and pandas' default names 0, 1, 2 are column names; they increase.
     counted = len(numbers) > 1 and numbers == sorted(set(numbers))
+    default = numbers == list(range(len(cells))) and counted
     for index, cell in enumerate(cells):
         number = re.fullmatch(r"-?[0-9]+", cell) and (not counted or len(numbers) == len(cells))
-        default = numbers == list(range(len(cells))) and counted
         repeated = sum(row[index : index + 1] == [cell] for row in data) > 1 and not counted
         if cell and (_VALUE.fullmatch(cell) or (number and not default) or repeated):
             raise DataError(
@@ -589,7 +598,9 @@ def _survey(path: str, options: PackOptions, quoted: bool = True) -> _File:
 
 
 def _is_units(cells: Sequence[str], surveys: Sequence[Survey]) -> bool:
-    """Return whether the first row has text, and no number, in the numeric columns."""
+    """Return whether the first row has only dashes, or text and no number in numeric columns."""
+    if len(cells) > 1 and {cell.strip() for cell in cells} <= {"", *_DASHES}:
+        return True
     pairs = zip(cells, surveys, strict=False)
     kinds = [cell_kind(cell.strip()) for cell, survey in pairs if survey.type == "number"]
     return len(kinds) > 1 and "text" in kinds and {*kinds} <= {"text", "empty", "missing"}
@@ -606,11 +617,12 @@ def _is_total(cells: Sequence[str], surveys: Sequence[Survey]) -> bool:
 def _named(layout: CsvLayout, surveys: Sequence[Survey]) -> dict[str, tuple[int, Survey]]:
     """Give each column a unique name. Columns without a name and without values are dropped."""
     columns: dict[str, tuple[int, Survey]] = {}
+    header = set(layout.names)
     for index, (given, survey) in enumerate(zip(layout.names, surveys, strict=True)):
         if not given and survey.examples.keys() <= {"empty"}:
             continue
         name = given or f"column_{index + 1}"
-        while name in columns or (name != given and name in layout.names):
+        while name in columns or (name != given and name in header):
             name += f"_{index + 1}"
         if given and name != given:
             log.warning("%s has several columns %s; one is renamed %s", layout.path, given, name)
@@ -705,7 +717,10 @@ def read_csv(files: Sequence[str], options: PackOptions) -> Table:
     Raises:
         DataError: A file cannot be read, or its header or its decimal mark is ambiguous.
     """
-    surveyed = [_survey(path, options) for path in files]
+    surveyed = []
+    for path in files:
+        with naming_memory_errors(path):
+            surveyed.append(_survey(path, options))
     _refuse_unrelated(surveyed)
     chosen = named_types([*options.column, *options.label])
     names = dict.fromkeys(name for file in surveyed for name in file.columns)
