@@ -16,6 +16,7 @@ from fuzz import targets
 from fuzz.targets import GOLDEN, SEPARATOR, TARGETS, is_accepted
 
 from hpc_dl.checkpoint.format.files import StorageError
+from hpc_dl.checkpoint.format.manifest import Manifest
 from hpc_dl.checkpoint.store import Store
 from hpc_dl.core.framework_variables import expand_counts, expand_hosts
 from hpc_dl.data import PackedDataset
@@ -105,6 +106,10 @@ def test_a_damaged_structure_of_a_state(node: Any, tmp_path: Path) -> None:
 def test_a_damaged_manifest_of_a_dataset(path: str, value: Any, tmp_path: Path) -> None:
     data = edited(next(targets.packed_seeds()), 0, path, value)
     assert not is_accepted(TARGETS["packed"], data, tmp_path)
+
+
+def test_a_checkpoint_without_files(tmp_path: Path) -> None:
+    assert not is_accepted(TARGETS["checkpoint"], Manifest(1, 0, (), {}).encode(), tmp_path)
 
 
 def test_a_deeply_nested_manifest_of_a_dataset(tmp_path: Path) -> None:

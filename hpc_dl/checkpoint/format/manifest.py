@@ -320,8 +320,10 @@ def _checksum(text: Mapping[str, Any]) -> str:
 def _checked(read: dict[str, Any]) -> Manifest:
     """Build a manifest from JSON, and check its consistency."""
     files = tuple(FileRecord(*record) for record in read["files"])
-    if len(files) != read["size"] or any("/" in f.name or not f.name.isprintable() for f in files):
-        raise ValueError(f"invalid file list {[record.name for record in files]}")
+    names = [record.name for record in files]
+    are_plain = all("/" not in name and name.isprintable() for name in names)
+    if not files or len(files) != read["size"] or not are_plain:
+        raise ValueError(f"invalid file list {names}")
     rooms = [file.bytes for file in files]
     check_sizes([read["size"], *rooms])
     for dtype, shape, _ in (*read["equal"].values(), *read.get("divided", {}).values()):
