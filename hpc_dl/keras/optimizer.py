@@ -164,7 +164,10 @@ def DistributedOptimizer(  # noqa: N802  (Horovod's name)
             ``BroadcastGlobalVariablesCallback`` calls ``optimizer.finish()`` after each epoch; a
             custom loop must call it on every rank before other collectives.
         shard: ``"optimizer"`` shards the optimizer state across the ranks (ZeRO-1). ``"gradients"``
-            also shards the gradients (ZeRO-2).
+            also shards the gradients (ZeRO-2). The former keeps full gradients until they are
+            reduced, and all-reduces them with ``global_clipnorm`` or over ``torch`` or Horovod. The
+            latter frees each gradient once it is sent. Adafactor, Lamb, Muon, custom updates,
+            ``clipnorm`` and weight constraints are sharded by whole variables.
 
     Returns:
         The same optimizer. Under ``--as-horovod``, wrapping it again returns a new one with its

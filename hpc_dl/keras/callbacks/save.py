@@ -61,6 +61,23 @@ class PreserveRandomState(Callback):
 class CheckpointCallback(PreserveRandomState):
     """Save checkpoints during ``fit``, and resume from the latest when the script runs again.
 
+    To find its position in the data, a resumed ``fit`` reads the completed batches of the
+    interrupted epoch again, without training on them. If it stopped right after its first epoch, it
+    reads that epoch again. A ``PyDataset`` with ``workers`` resumes exactly, unless
+    ``steps_per_epoch`` differs from its length.
+
+    An attribute of another callback is restored if it changes during training. One that is set in
+    ``__init__`` or ``on_train_begin`` and then stays constant is set again. ``on_train_begin`` sees
+    the script's initial weights and learning rate in every start, so what it derives from them is
+    exact if the script is seeded. With your own ``Checkpointer``, it sees the restored model; the
+    attributes that it sets are then restored too, with a warning if they differ. A callback with
+    ``state_dict`` and ``load_state_dict`` decides for itself.
+
+    In Keras 2, layers such as ``Dropout`` are switched to ``tf.random.Generator``; the state of
+    other ``tf.random`` operations in a graph cannot be saved. On TensorFlow, data and callbacks
+    must not draw from the same global generator, and a tracked ``tf.data`` iterator resumes only on
+    the same number of ranks.
+
     >>> saves = hvd.callbacks.CheckpointCallback("checkpoints")  # doctest: +SKIP
     >>> model.fit(data, epochs=10, callbacks=[*others, saves])  # doctest: +SKIP
 
