@@ -3,8 +3,11 @@
 import atexit
 import ctypes
 import functools
+import os
 import sys
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from typing import Any
 
 import keras
@@ -129,6 +132,34 @@ def use_interface(_: Any, interface: str) -> None:
     native: Any = sys.modules["jaxlib._jax"]
     make = native.make_gloo_tcp_collectives
     native.make_gloo_tcp_collectives = functools.partial(make, interface=interface)
+
+
+@patch(
+    "jax",
+    replaces=["jaxlib._jax:make_gloo_tcp_collectives"],
+    feature="fast collectives on CPUs",
+    only_if=lambda: hasattr(os, "SCHED_BATCH"),
+)
+def keep_gloo_from_preempting(_: Any) -> None:
+    """Start Gloo's event loop under ``SCHED_BATCH``, so that it preempts no thread when it wakes.
+
+    The loop spins while another thread holds the lock of a connection. If it has taken that
+    thread's core, it spins for a whole time slice, which adds milliseconds to a collective.
+    """
+    native: Any = sys.modules["jaxlib._jax"]
+    make = native.make_gloo_tcp_collectives
+
+    def use_batch_policy() -> None:
+        with suppress(OSError):  # Some sandboxes have no scheduling policies.
+            if os.sched_getscheduler(0) == os.SCHED_OTHER:
+                os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
+
+    def make_in_batch_thread(*args: Any, **kwargs: Any) -> Any:
+        # The loop inherits the policy of the thread that starts it.
+        with ThreadPoolExecutor(1, initializer=use_batch_policy) as pool:
+            return pool.submit(make, *args, **kwargs).result()
+
+    native.make_gloo_tcp_collectives = make_in_batch_thread
 
 
 def call_in_main_thread(callbacks: Any, kind: type[Any]) -> None:
