@@ -222,7 +222,7 @@ class TensorCodec(Compressor):
     Nothing waits for the device unless the codec does, for example with ``item()`` or
     ``nonzero()``. Parameters without elements are never passed to it.
 
-    Two phases are used from five ranks on, if that more than halves the bytes. Each rank then sends
+    A two-phase codec uses both phases only if that more than halves the bytes. Each rank then sends
     about two payloads. Traffic still grows with the ranks if a bucket has fewer rows than there are
     ranks, or if the payload of a slice is not proportionally smaller, as with low-rank factors. A
     codec that raises an error on a slice gets whole parameters, with a warning. In a sharded model,
