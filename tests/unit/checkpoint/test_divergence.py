@@ -219,7 +219,9 @@ def test_pruning_keeps_the_newest_finite_checkpoints_of_any_history(tmp_path, mo
         keep = dice.randint(1, 3)
         for _ in range(10):
             step, is_finite = dice.randint(1, 6), dice.random() < 0.5
-            manifest = Manifest(step, 1, (FileRecord("shard", 0, ""),), {}, {} if is_finite else mark)
+            manifest = Manifest(
+                step, 1, (FileRecord("shard", 0, ""),), {}, {} if is_finite else mark
+            )
             store.commit(store.begin(step), manifest)
             store.prune(keep)
             finite = list(dict.fromkeys([step] * is_finite + finite))[:keep]
