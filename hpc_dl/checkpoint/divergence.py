@@ -24,7 +24,7 @@ from hpc_dl.checkpoint.buffers import BufferSlot
 from hpc_dl.checkpoint.coordination import all_maxima
 from hpc_dl.checkpoint.local_gradients import LocalGradients
 from hpc_dl.checkpoint.spikes import Jump, SpikeDetector
-from hpc_dl.core.arrays import gpu_module, host_view, is_device_tensor
+from hpc_dl.core.arrays import host_view, is_device_tensor
 from hpc_dl.core.launcher_env import NEW_RUN_DIR, RUN_DIR
 from hpc_dl.errors import OptionError, TrainingDivergedError
 from hpc_dl.observe.divergence import Divergence, record_divergence
@@ -210,6 +210,24 @@ def _fingerprint(tensors: Sequence[Any]) -> list[int] | None:
     return [*addresses, *map(id, tensors), *map(operator.attrgetter("requires_grad"), tensors)]
 
 
+class _HostCopy:
+    """Scalars of one accelerator and dtype, which the current stream copies to pinned memory."""
+
+    def __init__(self, scalars: Sequence[Any]):
+        torch = sys.modules["torch"]
+        stacked = torch.stack(scalars)
+        self._host = torch.empty(len(scalars), dtype=stacked.dtype, device="cpu", pin_memory=True)
+        self._host.copy_(stacked, non_blocking=True)
+        self.copied = torch.accelerator.current_stream(stacked.get_device()).record_event()
+
+    def values(self) -> list[float]:
+        """Return the numbers, waiting for the device if necessary."""
+        if not self.copied.query():
+            self.copied.synchronize()
+        values: list[float] = self._host.tolist()
+        return values
+
+
 class Scan:
     """One pass over some parameters.
 
@@ -219,7 +237,7 @@ class Scan:
 
     def __init__(self, plan: ScanPlan):
         self._findings: list[NonFiniteParameter] = []
-        self._copies: list[tuple[list[tuple[str, bool]], Any, Any]] = []
+        self._copies: list[tuple[list[tuple[str, bool]], _HostCopy]] = []
         self._tf_sums: list[tuple[tuple[str, bool], Any]] = []
         for name, trainable, values in plan.singly:
             if _is_on_tf_device(values) and values.dtype.is_floating:
@@ -228,19 +246,15 @@ class Scan:
                 self._tf_sums.append(((name, trainable), total))
             elif not _is_finite(values):
                 self._findings.append(NonFiniteParameter(name, trainable, _has_nan(values)))
-        for (device, dtype), (names, tensors) in plan.fused.items():
+        for names, tensors in plan.fused.values():
             torch = sys.modules["torch"]
             with torch.no_grad():
-                norms = torch.stack(torch._foreach_norm(tensors, math.inf))
-            host = torch.empty(len(names), dtype=dtype, device="cpu", pin_memory=True)
-            host.copy_(norms, non_blocking=True)
-            copied = gpu_module(device).current_stream(device).record_event()
-            self._copies.append((names, host, copied))
+                self._copies.append((names, _HostCopy(torch._foreach_norm(tensors, math.inf))))
 
     @property
     def is_ready(self) -> bool:
         """Whether `findings` would return without waiting."""
-        return not self._tf_sums and all(copied.query() for _, _, copied in self._copies)
+        return not self._tf_sums and all(copy.copied.query() for _, copy in self._copies)
 
     def read_tensorflow(self) -> None:
         """Read the results from a TensorFlow device, which cannot be asked whether it is done."""
@@ -254,10 +268,8 @@ class Scan:
         """Return the parameters that are not finite, waiting for the device if necessary."""
         self.read_tensorflow()
         found = list(self._findings)
-        for names, host, copied in self._copies:
-            if not copied.query():
-                copied.synchronize()
-            norms = host.tolist()
+        for names, copy in self._copies:
+            norms = copy.values()
             if math.isfinite(sum(norms)):
                 continue
             for (name, trainable), norm in zip(names, norms, strict=True):
@@ -300,31 +312,37 @@ class Reading:
             self._pending_loss, loss = loss, None
         elif loss is not None:
             loss = float(np.mean(loss))
-        self._events: list[Any] = []
-        self._loss, *self._norms = map(self._to_host, [loss, *norms])
-
-    def _to_host(self, value: Any) -> Any:
-        if not is_device_tensor(value):
-            return value if value is None else float(value)
-        host = sys.modules["torch"].empty((), dtype=value.dtype, device="cpu", pin_memory=True)
-        host.copy_(value, non_blocking=True)
-        self._events.append(gpu_module(value.device).current_stream(value.device).record_event())
-        return host
+        # Each call to the device costs the host more than all the arithmetic, so the loss and the
+        # norms share one copy if they can, and the host combines the norms.
+        on_device: dict[tuple[Any, Any], list[Any]] = {}
+        self._loss: float | None = None
+        self._copies_loss = is_device_tensor(loss)
+        if self._copies_loss:
+            on_device[loss.device, loss.dtype] = [loss]
+        elif loss is not None:
+            self._loss = float(loss)
+        self._norms: list[float] = []
+        for norm in norms:
+            if isinstance(norm, float):
+                self._norms.append(norm)
+            else:
+                on_device.setdefault((norm.device, norm.dtype), []).append(norm)
+        self._copies = [_HostCopy(scalars) for scalars in on_device.values()]
 
     @property
     def is_ready(self) -> bool:
         """Whether `values` would return without waiting."""
         has_loss = self._pending_loss is None or self._pending_loss.is_ready()
-        return has_loss and all(event.query() for event in self._events)
+        return has_loss and all(copy.copied.query() for copy in self._copies)
 
     def values(self) -> tuple[float | None, float | None]:
         """Return the loss and the gradient norm, waiting for the device if necessary."""
-        for event in self._events:
-            if not event.query():
-                event.synchronize()
-        norm = math.hypot(*map(float, self._norms)) if self._norms else None
-        loss = self._loss if self._pending_loss is None else self._pending_loss
-        return None if loss is None else float(loss), norm
+        numbers = [x for copy in self._copies for x in copy.values()] + self._norms
+        loss = self._loss if self._pending_loss is None else float(self._pending_loss)
+        if self._copies_loss:
+            loss = float(numbers.pop(0))
+        # `math.hypot` would let an infinity hide a NaN.
+        return loss, math.sqrt(sum([x * x for x in numbers])) if numbers else None
 
 
 # --- agreeing across ranks --------------------------------------------------------------

@@ -235,13 +235,13 @@ class LocalGradients:
         return torch.linalg.vector_norm(torch.stack(norms))
 
     def take(self) -> list[Any]:
-        """Return the norms since the last call, of host and of device gradients, if there are any.
+        """Return partial norms, whose L2 norm is that of the gradients since the last call.
 
-        The first is a number, and the second a scalar on the device.
+        Host gradients give one float, and the others give scalars on their devices.
         """
         self._flush()
         found = [math.sqrt(self._squares)] if self._squares else []
-        found += [self._total_on_device()] if self._norms else []
+        found += self._norms
         self._squares, self._norms = 0.0, []
         self._steps += 1
         if self._steps == _PERIOD:

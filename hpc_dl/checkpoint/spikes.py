@@ -55,7 +55,11 @@ class SpikeDetector:
 
         A recent level below ``floor`` counts as ``floor``.
         """
-        recent, initial = [seen for _, seen in self._recent], self.initial
+        initial = self.initial
+        if initial is not None and value <= self._above_initial * initial:  # as in most steps
+            self._recent.append((step, abs(value)))
+            return None
+        recent = [seen for _, seen in self._recent]
         self._recent.append((step, abs(value)))
         if initial is None:
             if len(recent) + 1 >= WARMUP_STEPS:

@@ -8,6 +8,7 @@ from torch import nn
 
 import hpc_dl.torch as hvd
 from hpc_dl.checkpoint import Checkpointer
+from hpc_dl.checkpoint.divergence import Reading
 from hpc_dl.checkpoint.local_gradients import LocalGradients
 
 pytestmark = [
@@ -52,6 +53,19 @@ def test_a_step_neither_waits_nor_takes_a_kernel_for_each_gradient(
                 checkpoint.step(step, loss=learn(model, optimizer, x))
         assert counts.syncs == 0, counts
         assert 20 <= len(norms) <= 40, "one for the gradients, and one for the parameters"
+
+
+@pytest.mark.parametrize(("dtype", "copies"), [(torch.float32, 1), (torch.bfloat16, 2)])
+def test_the_loss_and_all_norms_take_one_copy_for_each_dtype(device, counted, dtype, copies):
+    loss = torch.full((), 7.0, device=device, dtype=dtype)
+    norms = [3.0, *(torch.ones((), device=device) for _ in range(16))]
+    with counted() as counts:
+        reading = Reading(loss, norms)
+    loss.zero_()  # A script may reuse the tensor at once.
+    assert (counts.syncs, counts.to_host) == (0, 16 * 4 + dtype.itemsize), counts
+    assert counts.kernels <= 2 * copies, counts
+    assert reading.values() == (7.0, 5.0)
+    assert math.isnan(Reading(None, [norms[1] * math.inf, norms[1] * math.nan]).values()[1])
 
 
 def test_a_rollback_names_the_rank_and_is_exact(tmp_path, device):
