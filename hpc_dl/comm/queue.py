@@ -94,15 +94,17 @@ class CommQueue:
 
     def run(self, call: Callable[[], T]) -> T:
         """Run ``call`` after all earlier calls, and return its result."""
+        if (here := threading.get_ident()) == self._caller:  # The outer call holds the lock.
+            return call()
         if not self.idle():
             result: T = self.submit(call).wait()
             return result
         with self.running:
-            outer, self._caller = self._caller, threading.get_ident()
             try:
+                self._caller = here
                 return call()
             finally:
-                self._caller = outer
+                self._caller = None
 
     def idle(self) -> bool:
         """Return whether this thread can run a call now without overtaking an earlier one."""

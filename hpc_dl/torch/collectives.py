@@ -79,11 +79,14 @@ def allreduce_(
         reduced = allreduce(detach(tensor), average, name, "none", op, *factors, process_set)
         tensor.detach().copy_(reduced)
         return tensor
-    handle = allreduce_async_(
-        tensor, average, name, op, prescale_factor, postscale_factor, process_set
-    )
-    result: Tensor = handle.wait()
-    return result
+    op = resolve_op(op, average)
+    buffer, dense = buffer_of(tensor)
+    scale = ScaleFactors(prescale_factor, postscale_factor).prescale(buffer)
+    if shared.is_quick(buffer, group := process_set.group()):
+        shared.allreduce_in_group(group, buffer, op, scale, name)
+    else:
+        shared.allreduce_start(buffer, op, scale, name, process_set).wait()
+    return _copy_back(tensor, dense)
 
 
 def allreduce_async(
@@ -287,13 +290,7 @@ def broadcast_async_(
     """Start ``broadcast_``; do not use the tensor until ``synchronize(handle)`` returns."""
     buffer, dense = buffer_of(tensor)
     work = shared.broadcast_start(buffer, root_rank, name, process_set)
-
-    def finish(_: object) -> Tensor:
-        if dense.data_ptr() != tensor.data_ptr():
-            tensor.detach().copy_(dense)
-        return tensor
-
-    return Handle(work, finish)
+    return Handle(work, lambda _: _copy_back(tensor, dense))
 
 
 def broadcast_async(
@@ -500,13 +497,14 @@ def _start(
     """Start to all-reduce ``out`` in place; the handle returns it."""
     buffer, dense = buffer_of(out)
     work = shared.allreduce_start(buffer, op, factors.prescale(buffer), name, process_set, shapes)
+    return Handle(work, lambda _: _copy_back(out, dense))
 
-    def finish(_: object) -> Tensor:
-        if dense.data_ptr() != out.data_ptr():
-            out.detach().copy_(dense)
-        return out
 
-    return Handle(work, finish)
+def _copy_back(tensor: Tensor, dense: Tensor) -> Tensor:
+    """Return ``tensor`` with the values of ``dense``, which ``buffer_of`` has returned for it."""
+    if dense.data_ptr() != tensor.data_ptr():
+        tensor.detach().copy_(dense)
+    return tensor
 
 
 def _grouped_start(

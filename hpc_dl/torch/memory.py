@@ -42,7 +42,7 @@ def buffer_of(tensor: torch.Tensor) -> tuple[Any, torch.Tensor]:
     dense = detach(tensor)
     if not dense.is_contiguous():
         dense = dense.contiguous()
-    return (dense if is_device_tensor(dense) else host_view(dense)), dense
+    return (host_view(dense) if dense.is_cpu else dense), dense
 
 
 def to_dense(gradient: torch.Tensor) -> torch.Tensor:

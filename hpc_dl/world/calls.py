@@ -1,5 +1,6 @@
 """Call signatures, which ranks compare before a collective, and the learned order of calls."""
 
+import functools
 import json
 import re
 import sys
@@ -72,9 +73,21 @@ class CallSignature(NamedTuple):
         return ", ".join(parts)
 
 
+def key_of(call: CallSignature) -> str:
+    """Return a text that identifies a call, and is quicker to build than its JSON."""
+    # Of a repeated call's fields, only the name changes: by default it contains a counter.
+    return f"{_encode(call.what, tuple(call.shape), *call[3:])}{call.name}"
+
+
+@functools.lru_cache(maxsize=1024, typed=True)
+def _encode(*fields: object) -> str:
+    return json.dumps(fields)
+
+
 def row_of(kind: int, text: str) -> Array:
     """Return a rank's contribution to an agreement: its role and the hash of its call."""
-    return np.array([kind, xxhash.xxh3_64_intdigest(text.encode())], np.uint64).view(np.int64)
+    digest = xxhash.xxh3_64_intdigest(text.encode(errors="surrogatepass"))
+    return np.array([kind, digest - 2**63], np.int64)
 
 
 def allgather_text(comm: Communicator, text: str) -> list[str]:

@@ -6,6 +6,7 @@ Objects are pickled. The ranks of a job run the same program with the same privi
 safe as the program itself. Pickled data is never stored, or accepted from outside the job.
 """
 
+import functools
 import logging
 import pickle
 import time
@@ -109,6 +110,14 @@ def allreduce_start(
     return _start(group, call, x, lambda: _allreduce(comm, x, op, scale), [x])
 
 
+def is_quick(x: Any, group: Group) -> bool:
+    """Return whether all-reducing ``x`` takes less time than a handoff to the communication thread.
+
+    The ranks need not get the same answer: both threads make the same collectives.
+    """
+    return isinstance(x, np.ndarray) and 0 < x.nbytes <= getattr(group.comm, "quick_bytes", 0)
+
+
 def allreduce_now(
     x: Any,
     op: Op,
@@ -157,7 +166,7 @@ def _describe(x: Any, op: Op, scale: float, name: str, shapes: Shapes | None) ->
 
 
 def _allreduce(comm: Communicator, x: Any, op: Op, scale: float) -> Any:
-    if is_device_tensor(x) or not comm.owns(x):
+    if not isinstance(x, np.ndarray) or not comm.owns(x):
         return comm.allreduce(x, op, scale)
     # Memory from ``allocate`` takes a separate code path that all ranks must enter together, but
     # the caller may have passed such memory on only some ranks.
@@ -339,10 +348,9 @@ class ScaleFactors(NamedTuple):
 
         Integers are multiplied by ``before`` here, in place, because each factor rounds them.
         """
-        if not is_integer(x):
+        if self.before == 1.0 or not is_integer(x):
             return self.product
-        if self.before != 1.0:
-            scale_integers(x, self.before)
+        scale_integers(x, self.before)
         return self.after
 
 
@@ -515,4 +523,9 @@ def _refuse_capture(comm: Communicator, collective: str) -> None:
 
 
 def _dtype(x: Any) -> str:
-    return str(x.dtype) if is_device_tensor(x) else str(x.dtype.name)
+    return _dtype_name(x.dtype)
+
+
+@functools.cache  # NumPy builds the name anew in each call, which takes as long as a small sum.
+def _dtype_name(dtype: Any) -> str:
+    return str(getattr(dtype, "name", dtype))

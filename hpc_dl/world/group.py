@@ -34,6 +34,7 @@ from hpc_dl.world.calls import (
     CallSignature,
     allgather_text,
     broadcast_bytes,
+    key_of,
     parse_call,
     row_of,
     zeros_of,
@@ -114,6 +115,7 @@ class Group:
         """Like ``_joined_before``, but kept while joined ranks mirror calls; see ``JoinedStep``."""
         self.calls = 0
         """Number of agreements that this rank has started."""
+        self._waiting_in: CallSignature | None = None
         self._order, self._view = CallOrder(), 0
         self.joins = 0
         """Number of completed ``join`` calls."""
@@ -175,7 +177,7 @@ class Group:
             changed: The arrays and tensors that ``make`` modifies. If an elastic job loses a rank,
                 they are restored and the call is retried.
         """
-        return self.comm.run(lambda: self._agree_and_make(call, make, changed))
+        return self.comm.run(self._with_agreement(call, make, changed))
 
     def start(
         self,
@@ -190,7 +192,7 @@ class Group:
             device: The tensors' accelerator, if they are on one. With NCCL, the ranks then agree
                 before this returns, and the collective itself is asynchronous.
         """
-        run = functools.partial(self._agree_and_make, call, make, changed)
+        run = self._with_agreement(call, make, changed)
         work = self.comm.submit(run) if device is None else submit_on_device(self.comm, run, device)
         return self.reserve_name(call.what, call.name, work)
 
@@ -282,10 +284,9 @@ class Group:
         order = self._call_order() if has_device_streams(self.comm) else None
         if order is not None and order.position:
             call = call._replace(unagreed=order.position)
-        text = json.dumps(call)
         if self._watchdog is not None:
             self._watchdog.agreeing_on = call
-        row = row_of(CALLS, text)
+        row = row_of(CALLS, key_of(call))
         begin = time.perf_counter()
         idle = clock.idle_timer if call.what == "reduce" and order is not None else None
         if idle is not None:
@@ -302,6 +303,7 @@ class Group:
                 order.agreed(call)
             return True
         self._order.restart()
+        text = json.dumps(call)
         kinds, hashes = self._note_joined(rows)
         callers = np.flatnonzero(kinds == CALLS)
         if len(callers) < self.comm.size:
@@ -401,14 +403,29 @@ class Group:
 
     # --- the agreement --------------------------------------------------------------
 
-    def _agree_and_make(
+    def _with_agreement(
         self, call: CallSignature, make: Callable[[], Any], changed: Sequence[Any]
-    ) -> Any:
+    ) -> Callable[[], Any]:
+        """Return a function that agrees on ``call`` and then runs ``make``."""
+
         def run() -> Any:
-            self.agree(call)
+            # The communicator runs one call at a time, so only this thread can have set it.
+            if self._waiting_in is not None:
+                raise UnsupportedError(
+                    f"a signal handler has called {call.what} while this rank waits for the others "
+                    f"in {self._waiting_in.describe()}. Set a flag in the handler, and call "
+                    "collectives from the training loop"
+                )
+            try:
+                self._waiting_in = call
+                self.agree(call)
+            finally:
+                self._waiting_in = None
             return make()
 
-        return run() if self.elastic is None else self.elastic.complete(run, changed)
+        if self.elastic is None:
+            return run
+        return functools.partial(self.elastic.complete, run, changed)
 
     def _note_joined(self, rows: Array) -> tuple[Array, Array]:
         """Record which ranks have joined; return each rank's role and call hash."""

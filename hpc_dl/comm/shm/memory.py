@@ -155,10 +155,11 @@ class SharedWindows:
 
     def views(self, flat: Array) -> list[Array] | None:
         """Return every rank's counterpart of ``flat``, or None if it is in no allocation."""
-        for segment in list(self._segments.values()):  # another thread may remove one
-            views = segment.views(flat)
-            if views is not None:
-                return views
+        segments = list(self._segments.values())  # another thread may remove one
+        address = flat.ctypes.data if segments else 0  # Too slow to repeat for each bucket.
+        for segment in segments:
+            if 0 <= address - segment.address <= segment.nbytes - flat.nbytes:
+                return segment.views(flat)
         return None
 
     def clear(self) -> None:

@@ -67,11 +67,12 @@ def _torch_to_host(x: Any) -> Array:
     torch = sys.modules["torch"]
     if x.layout is not torch.strided:
         raise UnsupportedError(f"got a {x.layout} tensor; pass x.to_dense()")
-    if x.device.type != "cpu":
+    if not x.is_cpu:
         raise UnsupportedError(f"got a tensor on {x.device}; pass x.cpu()")
     if x.is_conj() or x.is_neg():
         raise UnsupportedError("got a lazy conjugate; pass x.resolve_conj().resolve_neg()")
-    x = x.detach()
+    if type(x) is not torch.Tensor or x.requires_grad:
+        x = x.detach()
     if x.dtype is torch.bfloat16:
         return np.asarray(x.view(torch.int16).numpy()).view(bfloat16())
     try:
