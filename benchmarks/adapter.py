@@ -70,27 +70,13 @@ def model_of(name: str) -> torch.nn.Module:
 def peers_of(name: str, family: str) -> dict[str, Callable[[], None]]:
     """Return a function for each peer that runs one training step."""
     import hpc_dl.torch as hvd
-    from hpc_dl.comm import make
-    from hpc_dl.world import Group
 
-    class Over(hvd.ProcessSet):
-        """A process set of all ranks, with its own communicator."""
-
-        def __init__(self, spec: str):
-            super().__init__()
-            self._own = Group(make(spec, "torch")[0])
-
-        def group(self) -> Group:
-            return self._own
-
-    def stepper(
-        wrap: Callable[..., torch.optim.Optimizer] | None, model: torch.nn.Module, **options: object
-    ):
+    def stepper(wrap: Callable[..., torch.optim.Optimizer] | None, model: torch.nn.Module):
         model.to(hvd.device())
         optimizer = torch.optim.SGD(model.parameters(), lr=1e-4, momentum=0.9)
         if wrap is not None:
             named = list(model.named_parameters())
-            optimizer = wrap(optimizer, named_parameters=named, **options)
+            optimizer = wrap(optimizer, named_parameters=named)
         size = SIZES[name]
         x, y = torch.randn(size.batch, *size.shape), torch.randint(size.classes, (size.batch,))
         x, y = x.to(hvd.device()), y.to(hvd.device())
@@ -106,7 +92,7 @@ def peers_of(name: str, family: str) -> dict[str, Callable[[], None]]:
     if family == "gloo":
         ddp = torch.nn.parallel.DistributedDataParallel(model_of(name))
         return peers | {DDP: stepper(None, ddp)}
-    ours = stepper(hvd.DistributedOptimizer, model_of(name), process_set=Over(family))
+    ours = stepper(hvd.DistributedOptimizer, model_of(name))
     if family == "horovod":
         import horovod.torch as horovod
 
@@ -157,7 +143,7 @@ def rank_main(models: list[str], family: str, repeats: int, out: str) -> None:
     import hpc_dl.torch as hvd
 
     torch.set_num_threads(1)
-    hvd.init("mpi")
+    hvd.init("horovod" if family == "horovod" else "mpi")
     if family == "gloo":
         os.environ["GLOO_SOCKET_IFNAME"] = "lo"
         torch.distributed.init_process_group(

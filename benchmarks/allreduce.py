@@ -1,8 +1,13 @@
 """Benchmark the all-reduce within a node: hpc_dl against Horovod, mpi4py and Gloo.
 
     python benchmarks/allreduce.py [--ranks 2,4] [--sizes 4KB,100MB] [--repeats 4] [--rounds 3]
-                                   [--peers 'hpc_dl mpi,hpc_dl tcp'] [--together]
+                                   [--peers 'hvd.allreduce_,horovod.torch'] [--together]
                                    [--plot FILE] [--json FILE] [--markdown FILE]
+
+``hvd.allreduce_``, ``over horovod`` (the same call after ``hvd.init("horovod")``) and the other
+libraries sum an ordinary tensor in place, as a script does. ``bucket`` and ``tcp bucket`` are not
+calls of a script: they time the communicator alone, on the shared memory in which a
+``DistributedOptimizer`` keeps gradients. ``elastic step`` adds an elastic job's copy and vote.
 
 The baseline is a plain copy of the same bytes by all ranks at once, which bounds a reduction in
 shared memory. Times are those of the slowest rank. Figures are medians over all repetitions and
@@ -12,7 +17,7 @@ Horovod's background thread stays awake and slows whatever else runs in its proc
 MPI's own all-reduce of 4 KB takes four times as long beside it. Each library therefore has its
 own processes, and all of them run in every round, so that drift in the machine's speed affects
 them equally. Within a process, peers alternate in every repetition. ``--together``
-puts all peers in the same processes, to show the difference.
+puts all peers but ``over horovod`` in the same processes, to show the difference.
 """
 
 import argparse
@@ -32,22 +37,24 @@ from rich.table import Table
 
 SIZES = "4KB,256KB,4MB,32MB,100MB"
 UNITS = {"KB": 1 << 10, "MB": 1 << 20}
-WINDOW, ORDINARY, OVER_HOROVOD = "hpc_dl mpi", "hpc_dl mpi (any buffer)", "hpc_dl horovod"
-TCP, ELASTIC = "hpc_dl tcp", "elastic step"
+WINDOW, ORDINARY, OVER_HOROVOD = "bucket", "hvd.allreduce_", "over horovod"
+TCP, ELASTIC = "tcp bucket", "elastic step"
 HOROVOD, MPI4PY, GLOO, COPY = "horovod.torch", "mpi4py", "torch gloo", "copy"
-PEERS = (WINDOW, ORDINARY, TCP, ELASTIC, OVER_HOROVOD, HOROVOD, MPI4PY, GLOO, COPY)
+PEERS = (ORDINARY, WINDOW, TCP, ELASTIC, OVER_HOROVOD, HOROVOD, MPI4PY, GLOO, COPY)
 #: Peers that share processes; the copy is measured beside the first.
-FAMILIES = ((WINDOW, ORDINARY, TCP, ELASTIC, MPI4PY, COPY), (OVER_HOROVOD, HOROVOD), (GLOO,))
+FAMILIES = ((WINDOW, ORDINARY, TCP, ELASTIC, MPI4PY, COPY), (OVER_HOROVOD,), (HOROVOD,), (GLOO,))
+#: A process has only one ``hvd.init``, so even ``--together`` needs two jobs.
+TOGETHER = ([peer for peer in PEERS if peer != OVER_HOROVOD], [OVER_HOROVOD])
 #: Pairs whose ratio of times is printed.
 RATIOS = (
     (WINDOW, COPY),
     (ORDINARY, COPY),
     (TCP, WINDOW),
     (ELASTIC, WINDOW),
-    (HOROVOD, WINDOW),
-    (GLOO, WINDOW),
-    (MPI4PY, WINDOW),
-    (HOROVOD, OVER_HOROVOD),
+    (ORDINARY, HOROVOD),
+    (ORDINARY, GLOO),
+    (ORDINARY, MPI4PY),
+    (OVER_HOROVOD, HOROVOD),
 )
 
 #: Each peer's seconds per call, for each repetition.
@@ -76,24 +83,23 @@ class Libraries(NamedTuple):
     ours: Any
     tcp: Any
     elastic: Any
-    ours_horovod: Any
     horovod: Any
     gloo: Any
 
 
 def start_libraries(peers: Sequence[str], folder: str) -> Libraries:
     """Initialize the libraries that the peers need on this rank."""
-    from hpc_dl.comm import make
+    import hpc_dl.torch as hvd
+    from hpc_dl.world import current
 
     # First, so that MPI starts as it does in a job.
-    ours, _ = make("mpi")
+    hvd.init("horovod" if OVER_HOROVOD in peers else "mpi")
+    ours = current().comm
     from mpi4py import MPI
 
-    tcp = elastic = ours_horovod = horovod = gloo = None
+    tcp = elastic = horovod = gloo = None
     if {TCP, ELASTIC} & {*peers}:
         tcp, elastic = connect_members(MPI.COMM_WORLD)
-    if OVER_HOROVOD in peers:
-        ours_horovod, _ = make("horovod", "torch")
     if HOROVOD in peers:
         import horovod.torch as horovod
 
@@ -104,7 +110,7 @@ def start_libraries(peers: Sequence[str], folder: str) -> Libraries:
         os.environ["GLOO_SOCKET_IFNAME"] = "lo"
         store = f"file://{folder}/gloo-{ours.size}"
         gloo.init_process_group("gloo", init_method=store, rank=ours.rank, world_size=ours.size)
-    return Libraries(MPI, ours, tcp, elastic, ours_horovod, horovod, gloo)
+    return Libraries(MPI, ours, tcp, elastic, horovod, gloo)
 
 
 def connect_members(world: Any) -> tuple[Any, Any]:
@@ -152,7 +158,9 @@ def operations(
     """Return a function for each peer that sums ``nbytes`` of float32 over the ranks."""
     import torch
 
-    mpi, ours, tcp, elastic, ours_horovod, horovod, gloo = libraries
+    import hpc_dl.torch as hvd
+
+    mpi, ours, tcp, elastic, horovod, gloo = libraries
     count = nbytes // 4
     window, source = (ours.allocate(nbytes).view(np.float32) for _ in range(2))
     shared = (tcp or ours).allocate(nbytes).view(np.float32)
@@ -160,10 +168,10 @@ def operations(
     tensor = {peer: torch.from_numpy(array[peer]) for peer in peers}
     every: dict[str, Callable[[], Any]] = {
         WINDOW: lambda: ours.allreduce(window),
-        ORDINARY: lambda: ours.allreduce(array[ORDINARY]),
+        ORDINARY: lambda: hvd.allreduce_(tensor[ORDINARY], op=hvd.Sum),
         TCP: lambda: tcp.allreduce(shared),
         ELASTIC: elastic_step(elastic, nbytes) if ELASTIC in peers else None,
-        OVER_HOROVOD: lambda: ours_horovod.allreduce(array[OVER_HOROVOD], name=f"ours.{nbytes}"),
+        OVER_HOROVOD: lambda: hvd.allreduce_(tensor[OVER_HOROVOD], op=hvd.Sum),
         HOROVOD: lambda: horovod.allreduce_(tensor[HOROVOD], op=horovod.Sum, name=f"raw.{nbytes}"),
         MPI4PY: lambda: mpi.COMM_WORLD.Allreduce(mpi.IN_PLACE, array[MPI4PY]),
         GLOO: lambda: gloo.all_reduce(tensor[GLOO]),
@@ -320,7 +328,7 @@ def plot(everything: dict[int, Results], path: Path) -> None:
         for peer in peers_of(results):
             medians = [np.median(result[peer]) * 1e3 for result in results.values()]
             style = "--" if peer == COPY else "-"
-            width = 2.5 if peer == WINDOW else 1.3
+            width = 2.5 if peer == ORDINARY else 1.3
             label = "plain copy (the limit)" if peer == COPY else peer
             xs = range(len(medians))
             panel.plot(
@@ -359,11 +367,10 @@ def main() -> None:
         rank_main(options.peers.split(","), sizes, repeats, options.folder)
         return
     peers = options.peers.split(",")
-    families = (
-        [peers]
-        if options.together
-        else [chosen for family in FAMILIES if (chosen := [p for p in family if p in peers])]
-    )
+    if unknown := [peer for peer in peers if peer not in PEERS]:
+        parser.error(f"unknown peers: {', '.join(unknown)}; valid: {', '.join(PEERS)}")
+    groups = TOGETHER if options.together else FAMILIES
+    families = [chosen for group in groups if (chosen := [p for p in group if p in peers])]
     everything: dict[int, Results] = {}
     for ranks in map(int, options.ranks.split(",")):
         everything[ranks] = measure_in_rounds(ranks, families, sizes, repeats, options.rounds)

@@ -9,6 +9,10 @@ bench-between-nodes: .venv/stamp-all  ## all-reduce between hosts on shaped link
 bench-adapter: horovod  ## step time of hpc_dl.torch, horovod.torch and DDP
 	$(PYTHON) benchmarks/adapter.py
 
+bench-calls: .venv/stamp-all mock-gpus  ## cost of a small hvd.allreduce_ and of checkpoint.step(), against release 0.3.0
+	$(PYTHON) benchmarks/call_overhead.py allreduce
+	MOCK_GPU_COMPUTE=0 $(ON_MOCK_GPUS) benchmarks/call_overhead.py checkpoint
+
 bench-host: mock-gpus  ## host time, kernel launches and memory on mock GPUs, against DDP
 	MOCK_GPU_COMPUTE=0 $(ON_MOCK_GPUS) benchmarks/host.py
 

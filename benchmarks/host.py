@@ -146,9 +146,10 @@ def _batch() -> torch.Tensor:
     return torch.randint(VOCABULARY, (2, TOKENS)).cuda()
 
 
-def _step_of(
+def step_of(
     model: Any, optimizer: Any, compiles: bool, after: Callable[[Any], object] = id
 ) -> Step:
+    """Return a training step with clipping, which ends by passing its loss to ``after``."""
     tokens, parameters = _batch(), list(model.parameters())
     if compiles:
         # With a backend of its own, a variant cannot reuse the graphs that another has split.
@@ -185,8 +186,8 @@ def peer_step(peer: str, model: Any, compiles: bool = False) -> Step:
         sharded = ZeroRedundancyOptimizer(
             model.parameters(), torch.optim.AdamW, parameters_as_bucket_view=True, fused=True
         )
-        return _step_of(model, sharded, compiles)
-    return _step_of(model, torch.optim.AdamW(model.parameters(), fused=True), compiles)
+        return step_of(model, sharded, compiles)
+    return step_of(model, torch.optim.AdamW(model.parameters(), fused=True), compiles)
 
 
 def make_step(
@@ -218,10 +219,10 @@ def make_step(
         options = {**ROWS[variant].options, "guard": variant != "zero"}
         optimizer = hvd.DistributedOptimizer(optimizer, model.named_parameters(), **options)
     if variant != "checkpoint":
-        return _step_of(model, optimizer, compiles)
+        return step_of(model, optimizer, compiles)
     checkpoint, steps = Checkpointer(folder / "checkpoints", every_steps=10**9), count(1)
     stack.enter_context(checkpoint.track(model=model, optimizer=optimizer)).restore()
-    return _step_of(model, optimizer, compiles, lambda x: checkpoint.step(next(steps), loss=x))
+    return step_of(model, optimizer, compiles, lambda x: checkpoint.step(next(steps), loss=x))
 
 
 # --- on the ranks ---------------------------------------------------------------------------
