@@ -7,6 +7,7 @@ stable; the methods of ``numpy.random.Generator`` have no such guarantee.
 
 import hashlib
 import math
+from collections.abc import Iterator
 from dataclasses import dataclass
 from enum import IntEnum
 from functools import cached_property
@@ -22,6 +23,8 @@ Remainder = Literal["drop", "pad", "uneven"]
 Weights = NDArray[np.float64]
 #: atanh(s) / s as a polynomial in s * s, highest power first: exact to a double for s <= 1/3.
 _ATANH = np.array([1 / power for power in range(35, 0, -2)])
+#: Sort keys that are handled at a time, so that intermediate arrays stay in the CPU's cache.
+_CHUNK = 1 << 15
 
 
 def shard_indices(
@@ -96,8 +99,42 @@ def take_shard(
 
 def permutation(n: int, seed: int, epoch: int = 0) -> NDArray[np.int64]:
     """Return the order of ``n`` samples in an epoch, the same on every rank and machine."""
-    keys = np.asarray(random_bits(Purpose.ORDER, seed, epoch).random_raw(n), np.uint64)
-    return np.argsort(keys, kind="stable").astype(np.int64)
+    # The order is defined as the stable argsort of one random key per sample. It is far cheaper, in
+    # time and memory, to replace each key's low bits with its index and to sort the keys in place.
+    low = np.uint64((1 << int(n).bit_length()) - 1)
+    packed = np.empty(n, np.uint64)
+    for start, stop, keys in _sort_keys(n, seed, epoch):
+        keys &= ~low
+        np.bitwise_or(keys, np.arange(start, stop, dtype=np.uint64), out=packed[start:stop])
+    packed.sort()
+    tied = _tied_positions(packed, low)
+    packed &= low
+    order = packed.view(np.int64)
+    if len(tied):  # These few samples need their whole keys, which are drawn again to save memory.
+        samples, whole = np.sort(order[tied]), np.empty(len(tied), np.uint64)
+        for start, stop, keys in _sort_keys(n, seed, epoch):
+            first, last = np.searchsorted(samples, (start, stop))
+            whole[first:last] = keys[samples[first:last] - start]
+        order[tied] = samples[np.argsort(whole, kind="stable")]
+    return order
+
+
+def _sort_keys(n: int, seed: int, epoch: int) -> Iterator[tuple[int, int, NDArray[np.uint64]]]:
+    """Yield the random sort keys of ``n`` samples in chunks, as (start, stop, keys)."""
+    bits = random_bits(Purpose.ORDER, seed, epoch)
+    for start in range(0, n, _CHUNK):
+        stop = min(start + _CHUNK, int(n))
+        yield start, stop, np.asarray(bits.random_raw(stop - start), np.uint64)
+
+
+def _tied_positions(keys: NDArray[np.uint64], low: np.uint64) -> NDArray[np.int64]:
+    """Return the positions of sorted keys that differ from a neighbor only in the bits ``low``."""
+    found = [np.empty(0, np.int64)]
+    for start in range(0, len(keys), _CHUNK):
+        chunk = keys[start : start + _CHUNK + 1]
+        pairs = start + np.flatnonzero((chunk[:-1] ^ chunk[1:]) <= low)
+        found += [pairs, pairs + 1]
+    return np.unique(np.concatenate(found))
 
 
 @dataclass(frozen=True, eq=False)

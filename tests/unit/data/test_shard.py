@@ -1,6 +1,8 @@
 """The samples of an epoch are divided correctly among any number of ranks."""
 
 import hashlib
+import tracemalloc
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -104,3 +106,27 @@ def test_numbers_out_of_range_are_refused(arguments: tuple[int, ...], said: str)
 def test_an_unknown_remainder_lists_the_known_ones() -> None:
     with pytest.raises(OptionError, match="'keep'; valid: drop, pad, uneven"):
         shard_indices(5, 0, 2, remainder="keep")  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize("n", [0, 1, 2, 255, 256, 257, 1 << 15, (1 << 15) + 1, np.int32(70_000)])
+@pytest.mark.parametrize("mask", [2**64 - 1, 0xFFFF << 48 | 0xFF, 1 << 63 | 0xFFFFF, 3, 0], ids=hex)
+def test_the_order_is_the_stable_argsort_of_the_keys(n: int, mask: int, monkeypatch) -> None:
+    """This is the order of all releases. The masks cause ties, which real keys rarely have."""
+
+    def masked_bits(*address: int) -> SimpleNamespace:
+        bits = random_bits(*address)
+        return SimpleNamespace(random_raw=lambda count: bits.random_raw(count) & np.uint64(mask))
+
+    monkeypatch.setattr("hpc_dl.data.sampling.order.random_bits", masked_bits)
+    expected = np.argsort(masked_bits(Purpose.ORDER, 5, 2).random_raw(n), kind="stable")
+    np.testing.assert_array_equal(permutation(n, 5, 2), expected, strict=True)
+
+
+def test_shuffling_needs_little_memory_beside_the_order() -> None:
+    tracemalloc.start()
+    try:
+        order = permutation(2_000_000, 0)
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak < 1.25 * order.nbytes
