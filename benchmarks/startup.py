@@ -2,17 +2,21 @@
 
     python benchmarks/startup.py --ranks 2 --rounds 10
 
-The launchers take turns, in alternating order, so that changes in the machine's load affect both.
+Both scripts run under both launchers. They take turns, in alternating order, so that changes in the
+machine's load affect all. Each ratio is paired within a round, and is given with its quartiles.
 """
 
 import argparse
+import itertools
 import resource
-import statistics
 import subprocess
 import sys
 import tempfile
 import time
 from pathlib import Path
+
+import numpy as np
+from printing import Results, markdown
 
 TRAIN = """
 for _ in range(3):
@@ -53,37 +57,37 @@ def measure(command: list[str], folder: str) -> tuple[float, float]:
     return wall, after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
 
 
+def quartiles(ratios: np.ndarray) -> str:
+    low, median, high = np.percentile(ratios, [25, 50, 75])
+    return f"{median:.2f} ({low:.2f} to {high:.2f})"
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--ranks", type=int, default=2)
     parser.add_argument("--rounds", type=int, default=10)
     options = parser.parse_args()
     programs, ranks = Path(sys.executable).parent, str(options.ranks)
-    launchers = [
-        [str(programs / "hpc-dl"), "launch", "-n", ranks, "train.py"],
-        [str(programs / "torchrun"), "--standalone", "--nproc-per-node", ranks, "train.py"],
-    ]
-    print("| Script | `hpc-dl launch`, s | `torchrun`, s | Ratio | Range | Ratio of CPU time |")
-    print("|---|---:|---:|---:|---:|---:|")
-    for name, text in SCRIPTS.items():
-        walls: tuple[list[float], ...] = [], []
-        cpus: tuple[list[float], ...] = [], []
-        with tempfile.TemporaryDirectory() as folder:
-            Path(folder, "train.py").write_text(text)
-            for number in range(options.rounds + 1):
-                for which in (number % 2, 1 - number % 2):
-                    wall, cpu = measure(launchers[which], folder)
-                    if number:  # The first round fills the caches.
-                        walls[which].append(wall)
-                        cpus[which].append(cpu)
-        ours, theirs = map(statistics.median, walls)
-        ratios = [a / b for a, b in zip(*walls, strict=True)]
-        cpu_ratio = statistics.median(cpus[0]) / statistics.median(cpus[1])
-        print(
-            f"| {name} | {ours:.2f} | {theirs:.2f} | {ours / theirs:.2f} "
-            f"| {min(ratios):.2f} to {max(ratios):.2f} | {cpu_ratio:.2f} |",
-            flush=True,
-        )
+    launchers = {
+        "hpc-dl launch": [str(programs / "hpc-dl"), "launch", "-n", ranks],
+        "torchrun": [str(programs / "torchrun"), "--standalone", "--nproc-per-node", ranks],
+    }
+    cases = list(itertools.product(SCRIPTS, launchers))
+    times: dict[tuple[str, str], list[tuple[float, float]]] = {case: [] for case in cases}
+    with tempfile.TemporaryDirectory() as folder:
+        for number in range(options.rounds + 1):
+            for script, launcher in reversed(cases) if number % 2 else cases:
+                Path(folder, "train.py").write_text(SCRIPTS[script])
+                taken = measure([*launchers[launcher], "train.py"], folder)
+                if number:  # The first round fills the caches.
+                    times[script, launcher].append(taken)
+    rows = []
+    for (script, launcher), own in times.items():
+        seconds = [f"{median:.2f}" for median in np.median(own, axis=0)]
+        ratios = [np.divide(own, times[other, "torchrun"])[:, 0] for other in ("DDP", script)]
+        rows.append([f"{script}, {launcher}", *seconds, *map(quartiles, ratios)])
+    columns = ("Job", "s", "CPU s", "To DDP under torchrun", "To this script under torchrun")
+    print(markdown(Results(f"From command to exit, on {ranks} ranks", columns, rows)))
 
 
 if __name__ == "__main__":

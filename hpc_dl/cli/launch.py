@@ -42,6 +42,7 @@ from hpc_dl.launch.driver.request import DEFAULT_RECOVERIES, Request, launch_wit
 from hpc_dl.launch.elastic.slots import choose_start, parse_limits
 from hpc_dl.launch.restarts.ending import write_ending
 from hpc_dl.launch.slurm.submission import label, new_run_name
+from hpc_dl.observe.run_directory import LAUNCHER
 from hpc_dl.torch_backend import DDP_BACKEND, NAME, check_autoload
 
 
@@ -455,11 +456,9 @@ def _launch(request: Request, restarts: int, run: Path | None, recoveries: int) 
         run = Path(request.environment[NEW_RUN_DIR])
         if not run.is_dir():  # The ranks create it only if they have something to record.
             return result.code
-    # These import NumPy.
-    from hpc_dl.cli.run_status import record_launcher
-    from hpc_dl.observe.run_directory import LAUNCHER
-
     if result is None:
+        from hpc_dl.cli.run_status import record_launcher  # It imports NumPy.
+
         with _warn_if_unwritable(run):
             record_launcher(run)
         result = launch_with_restarts(request, restarts, *streams, recoveries)

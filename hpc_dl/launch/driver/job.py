@@ -66,6 +66,8 @@ _RANKS_WITHIN_FILE_LIMIT = 64
 #: Seconds for which a partial line from rank 0 delays the lines of other ranks.
 _LINE_TIMEOUT = 0.3
 _POLL_INTERVAL = 0.1
+#: The interval once mpirun has closed its output. It is about to exit, which causes no event.
+_EXIT_POLL_INTERVAL = 0.005
 #: Enough reads to empty a terminal's buffer. A child of rank 0 might refill it forever.
 _TERMINAL_READS = 256
 
@@ -350,7 +352,9 @@ class _JobRun:
         return now > self._finished_at + MPIRUN_TIMEOUT * self._scale
 
     def _poll(self) -> None:
-        self._connections.poll(_POLL_INTERVAL)
+        self._connections.poll(
+            _EXIT_POLL_INTERVAL if self._mpirun_output_closed else _POLL_INTERVAL
+        )
         if self._job.may_lose_ranks and self._terminal is not None and 0 in self._connections.lost:
             # The job continues without rank 0, which owned the terminal.
             while self._draw():

@@ -50,8 +50,14 @@ _LOCAL_START: Mapping[Family, Mapping[str, str]] = {
     },
     "hydra": {"HYDRA_LAUNCHER": "fork", "I_MPI_HYDRA_BOOTSTRAP": "fork"},
 }
+#: Excludes Open MPI's libfabric transport, which can add a second to ``MPI_Init``.
+_WITHOUT_LIBFABRIC: Mapping[str, str] = {"OMPI_MCA_btl": "^ofi"}
+#: The variables with which users choose transports, or files that may choose them.
+_TRANSPORT_VARIABLES = frozenset(
+    {"OMPI_MCA_btl", "OMPI_MCA_mca_base_param_files", "OMPI_MCA_mca_param_files"}
+)
 _OWN_VARIABLES = frozenset(
-    pair for variables in _LOCAL_START.values() for pair in variables.items()
+    pair for variables in (*_LOCAL_START.values(), _WITHOUT_LIBFABRIC) for pair in variables.items()
 )
 #: Values that select a scheduler, as site modules may set them.
 _SCHEDULER_NAMES = frozenset({*_SCHEDULERS[1:].split(","), "ll", "pbsdsh", "sge"})
@@ -219,6 +225,30 @@ def allocation_overrides(
         for name, value in _LOCAL_START[mpirun.family].items()
         if name not in environ or _SCHEDULER_NAMES & set(environ[name].split(","))
     }
+
+
+def transport_defaults(
+    mpirun: Mpirun, given: Sequence[str], environ: Mapping[str, str]
+) -> Mapping[str, str]:
+    """Return the variables that shorten Open MPI's start on one machine, which needs no network.
+
+    A variable overrides Open MPI's parameter files, so a configured MPI is left as it is.
+
+    Args:
+        mpirun: The launcher.
+        given: The options for hosts, and the user's. If there are any, no variables are returned.
+        environ: The ranks' environment.
+    """
+    if mpirun.family != "openmpi" or given or _TRANSPORT_VARIABLES & environ.keys():
+        return {}
+    if os.path.exists(Path(environ.get("HOME", ""), ".openmpi", "mca-params.conf")):
+        return {}
+    try:
+        settings = (mpirun.bin_directory.parent / "etc" / "openmpi-mca-params.conf").read_bytes()
+    except OSError:  # This installation keeps its settings elsewhere.
+        return {}
+    is_configured = any(line.partition(b"#")[0].strip() for line in settings.splitlines())
+    return {} if is_configured else _WITHOUT_LIBFABRIC
 
 
 def start_environment(mpirun: Mpirun | None, environ: Mapping[str, str]) -> dict[str, str]:

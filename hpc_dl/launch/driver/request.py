@@ -52,6 +52,7 @@ from hpc_dl.launch.driver.mpirun import (
     find_mpirun,
     start_environment,
     start_options,
+    transport_defaults,
 )
 from hpc_dl.launch.driver.recovery import LaunchAttempt, find_faulty_hosts, locate
 from hpc_dl.launch.driver.screen import Screen, open_terminal
@@ -374,6 +375,7 @@ def plan_job(request: Request, mpirun: Mpirun | None, environ: Mapping[str, str]
         options = start_options(mpirun, request.ranks, names, given)
         environment |= allocation_overrides(mpirun, given, environment)
         environment |= variables
+        environment |= transport_defaults(mpirun, given, environment)
         if request.allocation and mpirun.family == "openmpi":
             options += request.allocation.open_mpi_options(environment, given)
         command = [os.fspath(mpirun.path), *options, *given, *command]

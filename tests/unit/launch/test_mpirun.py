@@ -18,6 +18,7 @@ from hpc_dl.launch.driver.mpirun import (
     mpi_family,
     start_environment,
     start_options,
+    transport_defaults,
 )
 from hpc_dl.launch.driver.request import Request, plan_job
 from hpc_dl.launch.protocol import (
@@ -287,3 +288,23 @@ def test_an_exit_report_is_decoded_as_it_was(message: ExitReport) -> None:
 def test_other_messages_are_no_handshake(line: bytes) -> None:
     with pytest.raises(ValueError, match="not the handshake of a rank"):
         decode_handshake(line)
+
+
+def test_libfabric_is_left_out_only_on_one_machine_and_without_settings(tmp_path: Path) -> None:
+    found = Mpirun(tmp_path / "bin" / "mpirun", "openmpi", "5", "PATH")
+    environ = {"HOME": str(tmp_path)}
+    site, user = tmp_path / "etc/openmpi-mca-params.conf", tmp_path / ".openmpi/mca-params.conf"
+    site.parent.mkdir()
+    user.parent.mkdir()
+    assert not transport_defaults(found, [], environ)
+    site.write_text("btl = ^uct\n")
+    assert not transport_defaults(found, [], environ)
+    site.write_text("# btl = ^uct\n\n")
+    defaults = transport_defaults(found, [], environ)
+    assert defaults == {"OMPI_MCA_btl": "^ofi"}
+    # A job that a rank starts may have several hosts.
+    assert not start_environment(None, {**defaults, "HPC_DL_LAUNCH_SOCKET": "path"})
+    assert not transport_defaults(found, ["--host", "a,b"], environ)
+    assert not transport_defaults(found, [], {**environ, "OMPI_MCA_btl": "self,ofi"})
+    user.write_text("btl = self,tcp\n")
+    assert not transport_defaults(found, [], environ)
