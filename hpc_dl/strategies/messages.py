@@ -32,6 +32,11 @@ T = TypeVar("T")
 #: The header that precedes the body: kind, number, value and three extra numbers.
 _HEADER = struct.Struct("<qqdqqq")
 EMPTY: Bytes = np.empty(0, np.uint8)
+#: A message in several parts is announced by its length, which is shorter than any header. The
+#: parts have the channel's tag plus this offset, so that no other message comes between them.
+_PARTS_TAG_OFFSET = 1 << 14
+#: Smaller bodies are always copied, which is cheap and saves two sends.
+_MIN_UNCOPIED_BYTES = 1 << 20
 
 #: The initial and the maximum interval between polls.
 MIN_POLL_SECONDS, MAX_POLL_SECONDS = 2e-5, 5e-4
@@ -53,8 +58,8 @@ class MessageChannel:
     """Sends and receives messages with one tag.
 
     Args:
-        piece_bytes: If positive, send each message's length and then pieces of this size. It must
-            be the same on all ranks, and only one thread may use the channel.
+        piece_bytes: If positive, send each message's length and then pieces of this size. Only one
+            thread of a rank may then send with this tag.
     """
 
     def __init__(self, comm: Messages, tag: int = 0, piece_bytes: int = 0):
@@ -75,23 +80,38 @@ class MessageChannel:
         dense: int | None = None,
         extra: tuple[int, int, int] = (0, 0, 0),
         prefix: Bytes = EMPTY,
+        copy: bool = True,
     ) -> None:
-        """Send a message without blocking. ``body`` is copied, so the caller may reuse it.
+        """Send a message without blocking.
 
         Args:
             dense: The uncompressed size of ``body`` in bytes. Defaults to its actual size.
             prefix: Bytes to prepend to ``body``; the receiver sees both as one body.
+            copy: Whether to copy ``body``, so that the caller may reuse it. If False, it must stay
+                unchanged until it is received, and the communicator must not lose messages. Only
+                one thread of a rank may pass False for this tag.
         """
-        start = _HEADER.size + len(prefix)
-        data = np.empty(start + len(body), np.uint8)
-        _HEADER.pack_into(data.data, 0, kind, number, value, *extra)
-        data[_HEADER.size : start] = prefix
-        data[start:] = body
+        self.release_sent()
+        header = _HEADER.pack(kind, number, value, *extra)
+        head = np.concatenate([np.frombuffer(header, np.uint8), prefix])
+        size = len(head) + len(body)
+        length, parts_tag = np.array([size], "<i8"), self._tag + _PARTS_TAG_OFFSET
+        sends: list[tuple[Array, int]]
+        if self.piece_bytes:
+            pieces = self._pieces(np.concatenate([head, body]))
+            sends = [(length, self._tag), *((piece, parts_tag) for piece in pieces)]
+        elif copy or len(body) < _MIN_UNCOPIED_BYTES:
+            sends = [(np.concatenate([head, body]), self._tag)]
+        else:
+            # With the length last, a receiver serves other ranks while its mailbox fills.
+            sends = [(head, parts_tag), (body, parts_tag), (length, self._tag)]
+        self._sending += [self._comm.isend(part, dest, tag) for part, tag in sends]
+        self.bytes_sent += size
+        self.bytes_dense += size if dense is None else len(head) + dense
+
+    def release_sent(self) -> None:
+        """Free the memory of the messages that have been sent."""
         self._sending = [work for work in self._sending if not work.done()]
-        parts = [np.array([len(data)], "<i8"), *self._pieces(data)] if self.piece_bytes else [data]
-        self._sending += [self._comm.isend(part, dest, self._tag) for part in parts]
-        self.bytes_sent += len(data)
-        self.bytes_dense += len(data) if dense is None else start + dense
 
     def poll(self, source: int = ANY) -> Message | None:
         """Return the next message, if there is one."""
@@ -103,10 +123,11 @@ class MessageChannel:
             return None
         data = np.empty(found.nbytes, np.uint8)
         self._comm.recv(data, found.source, self._tag)
-        if self.piece_bytes:
-            data = np.empty(data.view("<i8").item(), np.uint8)
-            for piece in self._pieces(data):
-                self._comm.recv(piece, found.source, self._tag)
+        if len(data) < _HEADER.size:
+            data = rest = np.empty(data.view("<i8").item(), np.uint8)
+            while len(rest):
+                part = self._comm.recv(rest, found.source, self._tag + _PARTS_TAG_OFFSET)
+                rest = rest[part.nbytes :]
         kind, number, value, *extra = _HEADER.unpack_from(data.data)
         return Message(found.source, kind, number, value, data[_HEADER.size :], tuple(extra))
 

@@ -2,6 +2,7 @@
 
 import importlib
 import json
+import subprocess
 import sys
 from pathlib import Path
 from typing import Any
@@ -167,3 +168,11 @@ def test_useful_time_is_that_of_steps_that_count(load: Any) -> None:
     (row,) = bench.table({"this": found}, {"this": 0.5}, plan).rows
     of_ranks = (3 * 4 + 5 * 3) / (3 * 4 + 6 * 3)
     assert row == ["this", "1", f"{of_ranks:.1%}", "50.0%", "1.00 (1.00)", "-", "1.000"]
+
+
+def test_the_parameter_server_benchmark_runs(tmp_path: Path) -> None:
+    """It implements the protocols of models and optimizers itself, and must follow them."""
+    launch = [sys.executable, "-m", "hpc_dl.cli", "launch", "-n", "2"]
+    script = [FOLDER / "parameter_server.py", "--megabytes=1", "--rounds=2", "--repeats=1"]
+    output = subprocess.check_output([*launch, *script], cwd=tmp_path, text=True, timeout=120)
+    assert "async, weights copied" in output

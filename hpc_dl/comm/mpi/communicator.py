@@ -290,7 +290,10 @@ class MpiCommunicator(QuickSums, ThroughHost):
     def iprobe(self, source: int = ANY, tag: int = ANY) -> Status | None:
         self._check_address(source, "source", tag)
         status = MPI.Status()
-        found = self._comm.Iprobe(*wildcards(source, tag), status)
+        # Open MPI reads new messages only after a probe has failed. Without a second probe, a
+        # caller that sleeps between polls would find every message one sleep late.
+        address = wildcards(source, tag)
+        found = self._comm.Iprobe(*address, status) or self._comm.Iprobe(*address, status)
         return read_status(status) if found else None
 
     # --- groups and memory --------------------------------------------------------

@@ -41,6 +41,7 @@ class ShardRequest(NamedTuple):
     number: int = 0
     value: float = 0.0
     body: Bytes = EMPTY
+    """It must never be changed, because it may be resent, or sent without a copy."""
     dense: int | None = None
     """The size of the body without compression, in bytes."""
     period: int = 0
@@ -111,6 +112,7 @@ class Client:
         """Return the next reply, or True if the membership has changed."""
         if self._group.view().number != self._view.number:
             return True
+        self.requests.release_sent()  # The weights can then reuse the gradient's memory.
         reply = self.replies.poll()
         if reply is not None and reply.extra[1] > self._view.number:
             self.replies.put_back(reply)  # The server has received the new view before this worker.
@@ -130,7 +132,8 @@ class Client:
         if not owners:
             raise ServersLostError("all servers are lost")
         extra = (shard, self._view.number, period)
-        self.requests.send(owners[0], kind, number, value, body, dense, extra, prefix)
+        copy = self._group.elastic  # Only there can a part of a message be lost.
+        self.requests.send(owners[0], kind, number, value, body, dense, extra, prefix, copy)
 
 
 class SnapshotSender:

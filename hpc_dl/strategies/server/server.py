@@ -320,7 +320,10 @@ class Server:
     def _reply(self, shard: int, reply: Reply) -> None:
         worker, kind, number, value, body = reply
         extra = (shard, self._view.number, 0)
-        self._to_workers.send(worker, kind, number, value, body, extra=extra)
+        # The body may be the optimizer's own memory. A worker sends nothing until it has its reply,
+        # so the body cannot change on the way if the next step waits for that worker.
+        copy = self._group.elastic or not self._shards[shard].store.waits_for(worker)
+        self._to_workers.send(worker, kind, number, value, body, extra=extra, copy=copy)
 
     # --- updates and their replicas ---------------------------------------------------------
 

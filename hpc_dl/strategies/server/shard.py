@@ -285,6 +285,11 @@ class ParameterStore:
         """Return the flat weights of all pieces, which are valid until the next step."""
         return self._optimizer.weights()
 
+    def waits_for(self, worker: int) -> bool:
+        """Return whether no step can be taken until this worker pushes or leaves."""
+        is_due = self._next.get(worker, 0) <= self.version
+        return self._synchronous and worker in self.active and is_due
+
     def _take_ready_steps(self) -> None:
         """Take every step for which all gradients have arrived.
 

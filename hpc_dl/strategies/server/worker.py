@@ -90,6 +90,7 @@ class Worker(StrategyRunner):
         rules, before = self._rules, self.traffic()
         gradient = self._model.gradient()
         self._gradient = gradient if self._gradient is None else self._gradient + gradient
+        del gradient  # so that its memory is free once it has been sent
         self._touched = self._touched | self._model.touched()
         self._samples += samples
         rates = self._model.rates()  # Before the step is counted, on which they depend.

@@ -2,6 +2,7 @@
 
 import logging
 import time
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -71,3 +72,23 @@ def test_a_long_wait_is_logged(caplog: pytest.LogCaptureFixture) -> None:
 
     with caplog.at_level(logging.WARNING, "hpc_dl.strategies"):
         run_threads(2, on_rank)
+
+
+def test_other_messages_may_come_between_the_parts_of_an_uncopied_one() -> None:
+    """A rank's worker and its server thread send with the same tag."""
+    large = np.random.default_rng(0).integers(0, 256, 1 << 20, np.uint8)
+
+    def on_rank(comm) -> None:
+        other = MessageChannel(comm)
+
+        def isend(*arguments):
+            other.send(0, kind=1)
+            return comm.isend(*arguments)
+
+        channel = MessageChannel(SimpleNamespace(isend=isend))
+        channel.send(0, kind=2, body=large, prefix=large[:8], copy=False)
+        received = list(iter(other.poll, None))
+        assert [message.kind for message in received] == [1, 1, 1, 2]
+        np.testing.assert_array_equal(received[-1].body, np.r_[large[:8], large])
+
+    run_threads(1, on_rank)

@@ -51,3 +51,13 @@ def test_a_repeated_gradient_does_not_count(synchronous: bool) -> None:
     assert not store.is_new(0, 0)
     assert store.is_new(0, 1)
     assert store.is_new(1, 0)
+
+
+def test_a_step_does_not_wait_for_a_worker_that_is_ahead_or_has_left() -> None:
+    """The weights may change while such a worker receives them, so it must get a copy."""
+    store = ParameterStore(RecordingOptimizer(), range(3), synchronous=True)
+    store.push(0, push(0))
+    store.leave(1)
+    assert [store.waits_for(worker) for worker in range(3)] == [False, False, True]
+    store.push(2, push(0))
+    assert [store.waits_for(worker) for worker in range(3)] == [True, False, True]
