@@ -294,6 +294,7 @@ def test_slow_links_take_fewer_rounds_of_eager_messages(dtype, monkeypatch):
     np.testing.assert_array_equal(first, second)
     assert max(sizes) == pairwise.PIECE_BYTES
     assert 0 < rounds[True] < 0.6 * rounds[False]
+    assert not pairwise._unfinished
 
 
 WAITS = {

@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 
 from hpc_dl.comm.mpi import large_count
 from hpc_dl.comm.mpi.library import MPI
-from hpc_dl.comm.mpi.waiting import abandoned, wait_with_backoff
+from hpc_dl.comm.mpi.waiting import wait_with_backoff
 from hpc_dl.comm.protocol import Array
 
 #: Chunk size. Including its header, a chunk stays below Open MPI's eager limit of 64 KB for TCP.
@@ -34,6 +34,8 @@ LARGE_BYTES = 64 * 1024
 #: Maximum number of ranks for the pairwise exchange.
 MAX_RANKS = 64
 Counts = NDArray[np.int64]
+#: Exchanges with turns in flight. After an exception, this keeps their buffers alive for MPI.
+_unfinished: "set[Turns]" = set()
 
 
 def allgather_rows(comm: MPI.Comm, pairs: MPI.Comm | None, x: Array, counts: Counts) -> list[Array]:
@@ -146,10 +148,6 @@ class Turns:
         self._began = time.perf_counter()
         self._under_way: deque[list[MPI.Request]] = deque()
 
-    def __del__(self) -> None:
-        for turn in self._under_way:  # only after an exception
-            abandoned.extend(turn)
-
     def take(self, outgoing: Sequence[Array], incoming: Sequence[Array]) -> None:
         """Exchange one chunk with every other rank; return when only the last few are in flight.
 
@@ -161,6 +159,7 @@ class Turns:
         comm, tag = self._comm, self._tag
         for shift in range(1, comm.size):
             self.end(self._most - 1)
+            _unfinished.add(self)
             dest, source = (comm.rank + shift) % comm.size, (comm.rank - shift) % comm.size
             turn = [comm.Irecv(part, source, tag) for part in self._messages(incoming[source])]
             # A turn without a receive uses a synchronous send. Standard sends complete early, and
@@ -177,3 +176,5 @@ class Turns:
         """Wait until at most the last ``pending`` turns are in flight."""
         while len(self._under_way) > pending:
             wait_with_backoff(self._under_way.popleft(), self._began, self._longest_sleep)
+        if not self._under_way:
+            _unfinished.discard(self)
