@@ -33,6 +33,7 @@ bench-tensorflow-calls: horovod  ## fused all-reduces against grouped ones and H
 
 bench-keras-xla: horovod  ## Keras step time with XLA, without it and on JAX, also on slow links (root)
 	$(PYTHON) benchmarks/keras_xla.py --rate 1gbit
+	$(PYTHON) benchmarks/keras_xla.py --job jax --unbound
 
 bench-keras-overlap: .venv/stamp-all  ## gain from overlapping communication with backward in Keras (root)
 	$(PYTHON) benchmarks/keras_overlap.py

@@ -1,10 +1,12 @@
 """Step time of ``model.fit`` with XLA, without it and on JAX, beside plain Keras and its peers.
 
-    python benchmarks/keras_xla.py [--rate 1gbit] [--rate 100mbit]
+    python benchmarks/keras_xla.py [--rate 1gbit] [--rate 100mbit] [--unbound]
 
-Two ranks have one core each. The variants of a backend take turns in one job, and "plain" is Keras
-on each rank by itself. Each figure is the median, over the rounds, of the slower rank's mean step
-time. With ``--rate`` (as root), the transformer also trains on two hosts with such a link, where
+Two ranks have one core each, unless ``--unbound`` leaves them as `hpc-dl launch` starts them. The
+variants of a backend take turns in one job, and "plain" is Keras on each rank by itself. Each time
+is the median, over the rounds, of the slower rank's mean step time; ratios are paired by round.
+
+With ``--rate`` (as root), the transformer also trains on two hosts with such a link, where
 reduction overlaps with backward only without XLA. Needs tf_keras and `hpc-dl horovod build`.
 """
 
@@ -27,10 +29,12 @@ from printing import Results, show
 from hpc_dl.launch.driver.request import Request, launch
 from hpc_dl.testing.hosts import Hosts
 
-BATCH, TOKENS, WARM_UP_STEPS, STEPS, ROUNDS = 8, 16, 2, 8, 5
+BATCH, TOKENS, WARM_UP_STEPS, STEPS, ROUNDS = 8, 16, 2, 8, 9
 ALLREDUCE = "one all-reduce"
 #: Takes some steps, and returns the milliseconds of one.
 Turn = Callable[[], float]
+#: The ms/step in each round, by column and variant.
+Times = dict[str, dict[str, list[float]]]
 
 
 def transformer(keras: Any, width: int = 64) -> tuple[Any, Any]:
@@ -88,7 +92,10 @@ def training(
     batch = (np.roll(x, hvd.rank(), 0), np.arange(BATCH, dtype="i4"))
     data: Any = (batch for _ in iter(int, 1))
     if "tensorflow" in sys.modules:
-        data = dataset = sys.modules["tensorflow"].data.Dataset.from_tensors(batch).repeat()
+        tf = sys.modules["tensorflow"]
+        untuned = tf.data.Options()
+        untuned.autotune.enabled = False  # On one core, its thread can delay the end of `fit`.
+        data = dataset = tf.data.Dataset.from_tensors(batch).repeat().with_options(untuned)
         if strategy is not None:
             data = strategy.distribute_datasets_from_function(lambda context: dataset)
 
@@ -159,8 +166,8 @@ def variants(name: str, job: str, strategy: Any) -> dict[str, Turn]:
 def rank_main(options: argparse.Namespace) -> None:
     """Measure on this rank; rank 0 writes the results."""
     strategy, cores = None, sorted(os.sched_getaffinity(0))
-    # Before the frameworks count the cores for their thread pools.
-    os.sched_setaffinity(0, {cores[int(os.environ["RANK"]) % len(cores)]})
+    if not options.unbound:  # Before the frameworks count the cores for their thread pools.
+        os.sched_setaffinity(0, {cores[int(os.environ["RANK"]) % len(cores)]})
     if options.job == "peers":
         from keras_step_time import multi_worker_strategy
     import hpc_dl.keras as hvd
@@ -175,18 +182,19 @@ def rank_main(options: argparse.Namespace) -> None:
         for _ in range(1 + ROUNDS):  # The first round compiles.
             for variant, turn in turns.items():
                 times[variant].append(max(hvd.allgather_object(turn())))
-        found[name] = {variant: statistics.median(taken[1:]) for variant, taken in times.items()}
+        found[name] = {variant: taken[1:] for variant, taken in times.items()}
     if hvd.rank() == 0:
         options.out.write_text(json.dumps(found))
 
 
-def measure(job: str, models: list[str], hosts: Hosts | None = None) -> dict[str, dict[str, float]]:
+def measure(job: str, models: list[str], unbound: bool, hosts: Hosts | None = None) -> Times:
     """Run a job, and return the ms/step of each model and variant."""
     with tempfile.TemporaryDirectory() as folder:
         out = Path(folder, "results.json")
+        arguments = [f"--job={job}", f"--out={out}", *(f"--model={name}" for name in models)]
         request = Request(
             script=__file__,
-            arguments=[f"--job={job}", f"--out={out}", *(f"--model={name}" for name in models)],
+            arguments=[*arguments, "--unbound"] if unbound else arguments,
             ranks=2,
             mpirun_options=hosts.mpirun_options(1) if hosts else [],
             timeout=1800,
@@ -198,21 +206,29 @@ def measure(job: str, models: list[str], hosts: Hosts | None = None) -> dict[str
         )
         if code := launch(request, sys.stdout.buffer, sys.stderr.buffer).code:
             sys.exit(code)
-        results: dict[str, dict[str, float]] = json.loads(out.read_text())
+        results: Times = json.loads(out.read_text())
         return results
 
 
-def report(title: str, columns: dict[str, dict[str, float]]) -> None:
-    """Print step times, and their ratios to the plain step plus one all-reduce."""
+def ratio(times: dict[str, list[float]], ours: str, baseline: list[str]) -> str:
+    """Format the median and the quartiles of a variant's ratio to the sum of others."""
+    ratios = np.divide(times[ours], np.sum([times[name] for name in baseline], axis=0))
+    return "{:.2f} ({:.2f}-{:.2f})".format(*np.percentile(ratios, [50, 25, 75]))
+
+
+def report(title: str, columns: Times) -> None:
+    """Print step times, and their ratios to the plain step."""
     names = list(next(iter(columns.values())))
-    rows = [[name, *(f"{times[name]:.1f}" for times in columns.values())] for name in names]
-    for kind in ("XLA", "JAX"):
-        if {f"{kind}, hpc_dl", ALLREDUCE} <= set(names):
-            ratios = (
-                times[f"{kind}, hpc_dl"] / (times[f"{kind}, plain"] + times[ALLREDUCE])
-                for times in columns.values()
-            )
-            rows.append([f"{kind}: hpc_dl / (plain + all-reduce)", *(f"{r:.2f}" for r in ratios)])
+    rows = [
+        [name, *(f"{statistics.median(times[name]):.1f}" for times in columns.values())]
+        for name in names
+    ]
+    for label, ours, baseline in (
+        ("XLA: hpc_dl / (plain + all-reduce)", "XLA, hpc_dl", ["XLA, plain", ALLREDUCE]),
+        ("JAX: hpc_dl / plain", "JAX, hpc_dl", ["JAX, plain"]),
+    ):
+        if ours in names:
+            rows.append([label, *(ratio(times, ours, baseline) for times in columns.values())])
     show(Results(title, ("", *columns), rows))
 
 
@@ -222,21 +238,23 @@ def main() -> None:
     parser.add_argument("--model", choices=MODELS, action="append", help="default: the small ones")
     parser.add_argument("--rate", action="append", default=[], help="a link rate, such as 1gbit")
     parser.add_argument("--job", choices=["peers", "tensorflow", "jax"], help="run only this job")
+    parser.add_argument("--unbound", action="store_true", help="do not bind ranks to one core")
     parser.add_argument("--out", type=Path, help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.out:
         rank_main(options)
         return
     models = options.model or ["transformer", "CNN"]
-    jobs = [measure(job, models) for job in ([options.job] if options.job else ["peers", "jax"])]
+    kinds = [options.job] if options.job else ["peers", "jax"]
+    jobs = [measure(job, models, options.unbound) for job in kinds]
     columns = {name: {k: v for job in jobs for k, v in job[name].items()} for name in models}
-    report("ms/step on one host", columns)
+    report("ms/step on one host" + (", unbound" if options.unbound else ""), columns)
     if options.rate:
         name, columns = "wide transformer", {}
         with Hosts(2) as hosts:
             for rate in options.rate:
                 hosts.shape(rate)
-                columns[rate] = measure("tensorflow", [name], hosts)[name]
+                columns[rate] = measure("tensorflow", [name], options.unbound, hosts)[name]
         report(f"ms/step of the {name} on two hosts", columns)
 
 
