@@ -195,7 +195,8 @@ class OptimizerHooks:
             return step(gradients)
         # As in Horovod, `iterations` counts backward passes, and so do learning rate schedules.
         iterations = self._optimizer.iterations
-        return self.wrapper.accumulate(gradients, variables, step, lambda: iterations.assign_add(1))
+        self.wrapper.accumulate(gradients, variables, step, lambda: iterations.assign_add(1))
+        return update_result(self._optimizer)
 
     @backend.without_autograph
     def _reduce(self, gradients: Sequence[Any], variables: Sequence[Any]) -> list[Any]:
@@ -218,6 +219,17 @@ class OptimizerHooks:
             if self._reduced_in.get(key) is graph:
                 del self._reduced_in[key]
         return are_reduced
+
+
+def update_result(optimizer: Any) -> Any:
+    """Return the result of an ``apply_gradients`` whose update runs in another graph.
+
+    Loss scaling calls that method in a ``tf.cond``. For a legacy optimizer, the other branch
+    returns an operation, so this one must too.
+    """
+    import tensorflow as tf
+
+    return tf.no_op() if is_legacy_optimizer(optimizer) else None
 
 
 def keras_for_file(filepath: Any) -> Any:

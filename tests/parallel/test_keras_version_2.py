@@ -162,6 +162,17 @@ def test_an_overflow_on_one_rank_skips_the_step_on_all(kind, is_outer, passes):
     assert w.numpy() == -2 * sum(range(1, hvd.size() + 1))
 
 
+@pytest.mark.parametrize("jit_compile", [False, pytest.param(True, marks=pytest.mark.slow)])
+def test_a_legacy_optimizer_accumulates_under_loss_scaling_in_a_graph(jit_compile):
+    def trained(wrap):
+        optimizer = hvd.DistributedOptimizer(legacy.SGD(0.1), backward_passes_per_step=2)
+        return fit(model(wrap(optimizer), jit_compile=jit_compile))
+
+    scaled, unscaled = trained(LossScaleOptimizer), trained(lambda optimizer: optimizer)
+    for got, expected in zip(scaled.get_weights(), unscaled.get_weights(), strict=True):
+        np.testing.assert_allclose(got, expected, atol=1e-5)
+
+
 def test_mixed_float16_wraps_the_optimizer_and_the_ranks_stay_equal():
     tf_keras.mixed_precision.set_global_policy("mixed_float16")
     try:
