@@ -183,6 +183,7 @@ def _call_model_hooks(package: Any) -> None:
     reads=[
         "tensorflow.python.autograph.impl.api:convert",
         "tensorflow.python.framework.auto_control_deps_utils:get_read_write_resource_inputs",
+        "tensorflow.python.framework.kernels:get_all_registered_kernels",
     ],
     feature="XLA for distributed models",
     only_if=lambda: backend.NAME == "tensorflow",

@@ -8,7 +8,8 @@ XLA cannot compile a collective, so a step with ``jit_compile`` runs in three pa
 3. The optimizer's update is compiled.
 
 Postponing an update changes nothing if the rest of the step does not depend on it, which the traced
-graphs show. Otherwise, or if the step has a collective of its own, it runs without XLA.
+graphs show. Otherwise the step runs without XLA, as it does if it has a collective of its own or
+another operation that XLA lacks.
 """
 
 import contextlib
@@ -24,18 +25,18 @@ from hpc_dl.core.keras_api import (
     build_optimizer,
     inner_optimizer,
     is_keras2,
-    is_legacy_optimizer,
     is_optimizer_built,
     learning_rate_variable,
     optimizer_variables,
     variable_path,
 )
 from hpc_dl.keras.accumulation import ApplyStep
+from hpc_dl.keras.keras2 import update_result
 from hpc_dl.keras.optimizer import OptimizerWrapper, distributions_of
 from hpc_dl.keras.patches import compile_steps_with
 from hpc_dl.sync.parameters import unwrap_variable
 from hpc_dl.tensorflow.host import without_autograph
-from hpc_dl.tensorflow.xla import noting_collectives
+from hpc_dl.tensorflow.xla import find_unsupported_node, noting_collectives
 from hpc_dl.world import global_process_set, is_initialized, rank
 
 log = logging.getLogger("hpc_dl")
@@ -88,7 +89,7 @@ class CompiledStep:
         elif is_keras2(model):  # Keras 3 does not apply AutoGraph.
             step = convert(recursive=True)(step)
         self._step: Step = step
-        self._updates: dict[tuple[int, ...], ApplyStep] = {}
+        self._updates: dict[tuple[int, ...], Any] = {}
         self._has_xla = True
 
     @without_autograph
@@ -115,6 +116,8 @@ class CompiledStep:
             first = _concrete(compute_gradients, jit_compile=True)
         if scopes:
             self._give_up(self._describe_collective(scopes[0]))
+        self._check_kernels(first)
+        if not self._has_xla:
             return None
         if not calls:
             return lambda: first()[0]
@@ -132,6 +135,8 @@ class CompiledStep:
             return results
 
         whole = _concrete(take_step, jit_compile=False)
+        if not self._has_xla:
+            return None
         if were_built != [is_optimizer_built(wrapper._optimizer) for wrapper in wrappers]:
             # As tf.function does after creating variables. The step has seen an optimizer without
             # state, whose loss scale, for example, is a constant.
@@ -162,9 +167,15 @@ class CompiledStep:
 
         if key not in self._updates:
             self._updates[key] = tf.function(without_result, jit_compile=True)
-        self._updates[key]([_padded(gradient) for gradient in gradients])
-        # The loss scaling of Keras 2 calls this in a tf.cond, whose other branch has this result.
-        return tf.no_op() if is_legacy_optimizer(inner_optimizer(optimizer)) else None
+        padded = [_padded(gradient) for gradient in gradients]
+        self._updates[key](padded)
+        self._check_kernels(self._updates[key].get_concrete_function(padded))
+        return update_result(inner_optimizer(optimizer))
+
+    def _check_kernels(self, function: Any) -> None:
+        """Give up on XLA if it cannot compile an operation of a concrete function."""
+        if self._has_xla and (node := find_unsupported_node(function)) is not None:
+            self._give_up(f"XLA cannot compile its {node.op} operation {node.name!r}")
 
     def _describe_collective(self, scope: str) -> str:
         names = {layer.name for layer in self._model._flatten_layers(include_self=False)}

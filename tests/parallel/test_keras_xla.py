@@ -1,5 +1,7 @@
 """``jit_compile=True`` on TensorFlow, in Keras 3 and Keras 2, against one process."""
 
+from contextlib import nullcontext
+
 import keras
 import numpy as np
 import pytest
@@ -12,6 +14,7 @@ import hpc_dl.keras as hvd
 import hpc_dl.tensorflow
 from hpc_dl.errors import UnsupportedError
 from hpc_dl.keras import xla
+from hpc_dl.tensorflow.xla import find_unsupported_node
 
 pytestmark = [
     pytest.mark.system,
@@ -341,6 +344,57 @@ def test_a_synchronized_layer_is_named(k, caplog):
 
     compare(make, lambda: k.optimizers.SGD(0.1))
     assert ["layer 'norm'" in text for text in warnings(caplog)] == [True] * (hvd.size() > 1)
+
+
+def in_numpy(x):
+    return tf.ensure_shape(tf.numpy_function(np.cos, [x], x.dtype, stateful=False), x.shape)
+
+
+@mostly_keras3
+def test_a_layer_that_xla_cannot_compile_runs_without_it(k, caplog):
+    if hvd.size() == 1:
+        pytest.skip("Keras compiles the steps itself")
+
+    class InNumPy(k.layers.Layer):
+        def call(self, x):
+            return x + tf.stop_gradient(in_numpy(x))
+
+    net = compare(lambda: dense(k, InNumPy()), lambda: k.optimizers.SGD(0.1))
+    x, _ = data([0])
+    assert np.allclose(net.predict_on_batch(x), net(x), atol=1e-5)
+    assert ["PyFunc" in text for text in warnings(caplog)] == [True, True]
+
+
+@slow
+def test_an_update_that_xla_cannot_compile_runs_without_it(caplog):
+    if hvd.size() == 1:
+        pytest.skip("Keras compiles the steps itself")
+
+    class Cosine(keras.optimizers.schedules.LearningRateSchedule):
+        def __call__(self, step):
+            return 0.1 * in_numpy(tf.cast(step, "float32") / STEPS)
+
+    compare(lambda: dense(keras), lambda: keras.optimizers.SGD(Cosine()))
+    assert ["PyFunc" in text for text in warnings(caplog)] == [True]
+
+
+@pytest.mark.parametrize(
+    ("function", "compiles"),
+    [
+        pytest.param(lambda x: [in_numpy(x), x][1], False, id="unused"),
+        pytest.param(lambda x: [tf.debugging.assert_positive(x), x][1], True, id="assertion"),
+        pytest.param(lambda x: tf.map_fn(tf.sin, x), True, id="loop"),
+        pytest.param(lambda x: tf.map_fn(in_numpy, x), False, id="nested"),
+        pytest.param(lambda x: [tf.print(x), x][1], False, id="side effect"),
+        pytest.param(lambda x: tf.gather(["a", "b"], tf.argmax(x)) == "a", False, id="dtype"),
+    ],
+)
+def test_the_search_for_unsupported_operations_agrees_with_xla(function, compiles):
+    x = tf.ones(2)
+    compiled = tf.function(function, jit_compile=True, autograph=False).get_concrete_function(x)
+    assert (find_unsupported_node(compiled) is None) == compiles
+    with nullcontext() if compiles else pytest.raises(tf.errors.InvalidArgumentError):
+        compiled(x)
 
 
 def test_collectives_in_custom_steps_run_without_xla_and_without_a_callback(caplog):
