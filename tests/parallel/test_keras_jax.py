@@ -16,7 +16,6 @@ from keras_training import batch, equal_on_all_ranks, furthest, model, shard
 import hpc_dl.keras as hvd
 from hpc_dl.errors import MismatchError, ReplicaDivergenceError, UnsupportedError
 from hpc_dl.health import probe
-from hpc_dl.keras.jax import fusion
 from hpc_dl.world import Group
 
 pytestmark = [pytest.mark.system, pytest.mark.ranks(2, backend="jax")]
@@ -93,72 +92,25 @@ def test_a_custom_step_equals_one_process():
     assert got["own"] == pytest.approx(expected["own"], rel=1e-5)
 
 
-@pytest.fixture
-def programs(monkeypatch):
-    """The HLO text of each program that Keras has run."""
+def test_the_step_has_an_all_reduce_and_no_host_callback(monkeypatch):
     programs, jit = [], jax.jit
 
     def recording_jit(function, **options):
         compiled = jit(function, **options)
 
         def run(*args):
-            if not isinstance(jax.tree.leaves(args)[0], jax.core.Tracer):
-                programs.append(compiled.lower(*args).compile().as_text())
+            programs.append(compiled.lower(*args).compile().as_text())
             return compiled(*args)
 
         return run
 
     monkeypatch.setattr("keras.src.backend.jax.trainer.jit", recording_jit)
-    return programs
-
-
-def reduced_buffers(program):
-    """Return the number of operands of each all-reduce."""
-    return [operands.count("%") for operands in re.findall(r" all-reduce\((.*?)\)", program)]
-
-
-def test_the_step_reduces_one_buffer_and_has_no_host_callback(programs):
     distributed(model()).train_on_batch(*shard(0, 4 * hvd.size()))
     (program,) = programs
-    assert reduced_buffers(program) == [1]
+    assert "all-reduce" in program
     assert not re.search(
         r"all-gather|custom_call_target=\"[^\"]*callback|is_host_transfer", program
     )
-
-
-@pytest.mark.parametrize(
-    ("steps_per_execution", "dtype"),
-    [(2, "float32"), pytest.param(1, "mixed_bfloat16", marks=pytest.mark.slow)],
-)
-def test_fusion_changes_no_bit(steps_per_execution, dtype, programs, monkeypatch):
-    constant = np.random.default_rng(0).normal(size=(12, 12)).astype("float32")
-
-    def train():
-        keras.utils.set_random_seed(0)
-        stack = [
-            *(keras.Input((5,)), layers.Reshape((5, 1)), layers.Conv1D(3, 2, dtype=dtype)),
-            *(layers.BatchNormalization(), layers.Flatten()),
-            # A large constant and a call of LAPACK must survive the conversion to text.
-            layers.Lambda(lambda x: x @ jax.numpy.linalg.qr(constant)[0]),
-            layers.Dense(3, dtype=dtype),
-        ]
-        net = distributed(keras.Sequential(stack), steps_per_execution=steps_per_execution)
-        net.fit(*shard(0, 16 * hvd.size()), batch_size=4, shuffle=False, verbose=0)
-        return net.get_weights()
-
-    fused = train()
-    assert max(reduced_buffers(programs[-1])) == 1
-    monkeypatch.setattr(fusion, "STEP_NAME", "another function")
-    assert furthest(fused, train()) == 0
-    assert max(reduced_buffers(programs[-1])) > 1
-
-
-def test_a_step_that_cannot_be_fused_runs_with_a_warning(monkeypatch, caplog):
-    monkeypatch.setattr(fusion, "_fuse", lambda instruction: "syntax of another version")
-    net = distributed(model())
-    net.train_on_batch(*shard(0, 4 * hvd.size()))
-    assert equal_on_all_ranks(net.get_weights())
-    assert ("one by one" in caplog.text) == (hvd.rank() == 0)
 
 
 def test_only_the_event_loop_of_gloo_has_the_batch_policy():

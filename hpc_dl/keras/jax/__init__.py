@@ -21,7 +21,7 @@ from hpc_dl.core.framework_variables import VISIBLE_DEVICES
 from hpc_dl.core.stopping import shutdown
 from hpc_dl.errors import LaunchError, UnsupportedError
 from hpc_dl.health import probe
-from hpc_dl.keras.jax import fusion, patches
+from hpc_dl.keras.jax import patches
 from hpc_dl.sync.options import CastTable
 from hpc_dl.world import ProcessSet, broadcast_object, collectives, current, global_process_set
 from hpc_dl.world.basics import init_framework
@@ -87,8 +87,6 @@ def init(
             "ranks; let hvd.init() initialize JAX, and keep the same ranks after hvd.shutdown()"
         )
     probe.threads_spin = jax.default_backend() == "gpu"  # NCCL's proxy thread polls the network.
-    if jax.default_backend() == "cpu":
-        fusion.install()
     patches.order_exit.install(_at_exit, _wait_for_all_ranks)
     patches.keep_variables_local.install(local_copy)
     patches.keep_variables_local.require()

@@ -16,7 +16,6 @@ from jax.sharding import NamedSharding, PartitionSpec
 from hpc_dl.comm.protocol import Array
 from hpc_dl.errors import MismatchError, UnsupportedError
 from hpc_dl.keras.jax import STEP_ATTRIBUTE, is_global, local_copy, to_host, unsupported
-from hpc_dl.keras.jax.fusion import STEP_NAME
 from hpc_dl.keras.jax.patches import compile_train_step, make_train_functions_with
 from hpc_dl.keras.optimizer import distributions_of
 from hpc_dl.sync.parameters import ParameterSpec, check_parameters
@@ -185,11 +184,7 @@ def _make_train_function(model: Any, make_own: Callable[..., None], force: bool)
     step.shares_seeds = False
     if force or model.train_function is None or step.function is None:
         own = model.train_step
-
-        def run(state: State, data: Any) -> Any:
-            return own(state, data) if has_distribution else step.train_step(own, state, data)
-
-        run.__name__ = STEP_NAME
+        run = own if has_distribution else functools.partial(step.train_step, own)
         step.function = compile_train_step(model, make_own, run)
         model.train_function = step
 
