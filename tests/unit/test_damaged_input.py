@@ -17,6 +17,7 @@ from fuzz.targets import GOLDEN, SEPARATOR, TARGETS, is_accepted
 
 from hpc_dl.checkpoint.format.files import StorageError
 from hpc_dl.checkpoint.format.manifest import Manifest
+from hpc_dl.checkpoint.node_local.restore import checkpoints_on_node
 from hpc_dl.checkpoint.store import Store
 from hpc_dl.core.framework_variables import expand_counts, expand_hosts
 from hpc_dl.data import PackedDataset
@@ -142,6 +143,19 @@ def test_a_manifest_that_does_not_fit_in_memory() -> None:
             Store(GOLDEN / "stored/0.3.0/checkpoints").entries()
         with pytest.raises(HpcDlError, match=r"packed\.json"):
             read_manifest(GOLDEN / "stored/0.3.0/packed")
+
+
+def test_a_lack_of_memory_does_not_hide_a_node_local_checkpoint() -> None:
+    level = mock.Mock(store=Store(GOLDEN / "stored/0.3.0/checkpoints"))
+    assert checkpoints_on_node(level, 0)
+    with mock.patch.object(json, "loads", side_effect=MemoryError), pytest.raises(MemoryError):
+        checkpoints_on_node(level, 0)
+
+
+def test_a_manifest_above_the_limit_is_not_skipped(monkeypatch) -> None:
+    monkeypatch.setattr("hpc_dl.checkpoint.format.files.LARGEST_MANIFEST", 100)
+    with pytest.raises(StorageError, match=r"manifest\.json.*larger than.*not skipped"):
+        Store(GOLDEN / "stored/0.3.0/checkpoints").entries()
 
 
 def verify_checkpoint(path: Path) -> None:

@@ -106,8 +106,6 @@ def read_file(path: Path) -> bytes:
     except FileNotFoundError:
         raise
     except OSError as error:
-        if error.errno == errno.EFBIG:
-            raise CheckpointError(f"{path.name} is damaged: {error.strerror}") from error
         raise disk_error("read", path, error) from error
 
 

@@ -69,6 +69,9 @@ def checkpoints_on_node(level: Level, rank: int) -> list[NodeCheckpoint]:
         return []
     found = level.store.contents()
     for error in found.unreadable.values():
+        # Other nodes make up for a failed disk, but all of them may be short of memory.
+        if isinstance(error.__cause__, MemoryError):
+            raise MemoryError(str(error)) from error
         log.warning("%s", error)
     return [
         NodeCheckpoint(
