@@ -49,8 +49,6 @@ class BaseCommunicator(ABC):
     """Whether collectives other than all-reduce and broadcast also accept device tensors."""
     has_device_streams: bool = False
     """Whether collectives on device tensors are only enqueued, so that ``launch`` never blocks."""
-    quick_bytes: int = 64 * 1024
-    """Size up to which a blocking all-reduce is not worth a handoff to the communication thread."""
 
     _by_node: tuple[Communicator, Communicator] | None = None
 

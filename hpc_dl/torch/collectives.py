@@ -82,10 +82,9 @@ def allreduce_(
     op = resolve_op(op, average)
     buffer, dense = buffer_of(tensor)
     scale = ScaleFactors(prescale_factor, postscale_factor).prescale(buffer)
-    if shared.is_quick(buffer, group := process_set.group()):
-        shared.allreduce_in_group(group, buffer, op, scale, name)
-    else:
-        shared.allreduce_start(buffer, op, scale, name, process_set).wait()
+    # In the calling thread, a signal handler could come between the agreement and the sum. On the
+    # communication thread, the call completes even if a handler raises or calls a collective.
+    shared.allreduce_start(buffer, op, scale, name, process_set).wait()
     return _copy_back(tensor, dense)
 
 

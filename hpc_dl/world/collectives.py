@@ -110,14 +110,6 @@ def allreduce_start(
     return _start(group, call, x, lambda: _allreduce(comm, x, op, scale), [x])
 
 
-def is_quick(x: Any, group: Group) -> bool:
-    """Return whether all-reducing ``x`` takes less time than a handoff to the communication thread.
-
-    The ranks need not get the same answer: both threads make the same collectives.
-    """
-    return isinstance(x, np.ndarray) and 0 < x.nbytes <= getattr(group.comm, "quick_bytes", 0)
-
-
 def allreduce_now(
     x: Any,
     op: Op,

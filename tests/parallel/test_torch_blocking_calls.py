@@ -1,8 +1,9 @@
-"""A small blocking all-reduce runs in the calling thread, and behaves like one that is queued."""
+"""Blocking all-reduces keep their order among asynchronous calls and signal handlers."""
 
 import signal
 import threading
 import time
+from contextlib import contextmanager, suppress
 
 import pytest
 import torch
@@ -24,25 +25,14 @@ def _world():
     hvd.init()
 
 
-@pytest.mark.parametrize(("length", "handoffs"), [(1024, 0), (1 << 16, 1)])
-def test_only_a_large_tensor_goes_to_the_communication_thread(length, handoffs, monkeypatch):
-    comm, submitted = current().comm, []
-    submit = comm.submit
-    monkeypatch.setattr(comm, "submit", lambda call: submitted.append(call) or submit(call))
-    x = torch.ones(length, 2)
-    hvd.allreduce_(x[:, 0], op=hvd.Sum)
-    assert x.unique(dim=0).tolist() == [[hvd.size(), 1]]
-    assert len(submitted) == handoffs
-
-
-def test_it_does_not_overtake_an_asynchronous_call(tmp_path):
+def test_a_blocking_call_does_not_overtake_an_asynchronous_call(tmp_path):
     started, x = hvd.broadcast_object(tmp_path / "started"), torch.ones(4)
     if hvd.rank() == 0:
         first = hvd.allreduce_async_(x, op=hvd.Sum)
         started.touch()
         hvd.allreduce_(x, op=hvd.Product)
         assert hvd.poll(first)
-    else:  # These ranks use the other thread for each call.
+    else:
         assert wait_until(started.exists, 60)
         hvd.allreduce_(x, op=hvd.Sum)
         hvd.synchronize(hvd.allreduce_async_(x, op=hvd.Product))
@@ -57,14 +47,16 @@ def test_mismatches_and_joined_ranks():
     assert hvd.join() == 0
 
 
-def test_a_signal_handler_runs_while_a_rank_is_late(tmp_path):
-    handled, seen = hvd.broadcast_object(tmp_path / "handled"), []
+@contextmanager
+def signal_while_rank_0_waits(handler, tmp_path):
+    """Run ``handler`` within rank 0's next collective, which the other ranks enter only then."""
+    handled = hvd.broadcast_object(tmp_path / "handled")
 
     def handle(*_):
-        seen.append(current_call())  # which a hang diagnosis reports
-        with pytest.raises(UnsupportedError, match="signal handler"):
-            hvd.allreduce_(torch.ones(1), name="stop")
+        call = current_call()  # which a hang diagnosis reports
         handled.touch()
+        assert "allreduce 'loss'" in call[1]
+        handler()
 
     def send():
         assert wait_until(current_call, 60)
@@ -77,7 +69,42 @@ def test_a_signal_handler_runs_while_a_rank_is_late(tmp_path):
             threading.Thread(target=send).start()
         else:
             assert wait_until(handled.exists, 60)
-        assert hvd.allreduce_(torch.ones(1), name="loss", op=hvd.Sum).item() == hvd.size()
+        yield
     finally:
         signal.signal(signal.SIGUSR2, previous)
-    assert hvd.rank() or "allreduce 'loss'" in seen[0][1]
+
+
+def test_a_handlers_collective_follows_an_allreduce_in_place(tmp_path):
+    loss, votes = torch.ones(1), torch.full((1,), 10.0)
+
+    def vote():
+        hvd.allreduce_(votes, name="stop", op=hvd.Sum)
+
+    with signal_while_rank_0_waits(vote, tmp_path):
+        hvd.allreduce_(loss, name="loss", op=hvd.Sum)
+    if hvd.rank():
+        vote()
+    assert (loss.item(), votes.item()) == (hvd.size(), 10 * hvd.size())
+
+
+def test_an_interrupted_allreduce_in_place_completes(tmp_path):
+    def interrupt():
+        raise KeyboardInterrupt
+
+    loss = torch.ones(1)
+    with signal_while_rank_0_waits(interrupt, tmp_path), suppress(KeyboardInterrupt):
+        hvd.allreduce_(loss, name="loss", op=hvd.Sum)
+    hvd.barrier()
+    assert loss.item() == hvd.size()
+
+
+def test_a_handler_cannot_nest_a_collective_in_one_of_its_own_thread(tmp_path):
+    if current().comm.name != "mpi":
+        pytest.skip("Other libraries may wait in C, where no handler runs.")
+
+    def vote():
+        with pytest.raises(UnsupportedError, match="signal handler"):
+            hvd.allreduce_(torch.ones(1), name="stop")
+
+    with signal_while_rank_0_waits(vote, tmp_path):
+        assert hvd.allreduce(torch.ones(1), name="loss", op=hvd.Sum).item() == hvd.size()

@@ -18,8 +18,6 @@ from hpc_dl.core.arrays import is_bfloat16
 class HorovodCommunicator(OverHorovod):
     """Collectives that all go over Horovod."""
 
-    quick_bytes = 0  # Waiting inside Horovod would keep the main thread from handling signals.
-
     def __init__(self, binding: Binding, group: Any, ranks: list[int], label: str = "world"):
         """Wrap a process set of the given global ranks."""
         super().__init__(ranks.index(binding.hvd.rank()), len(ranks))

@@ -236,7 +236,7 @@ class Worker(StrategyRunner):
         if not callable(handler) or hasattr(handler, "received"):  # This one only records signals.
             raise ServersLostError(
                 "all servers are lost, and with them the optimizer state. Restart from a "
-                "checkpoint; an hpc_dl.Checkpointer would have saved the workers' weights"
+                "checkpoint; a Checkpointer would have saved the workers' weights"
             )
         _request_save()
 
