@@ -7,7 +7,7 @@
 #                    make demo PIP_ARGS='--extra-index-url <index of CPU wheels>'
 #   PYTEST_ARGS  more arguments for pytest, for example '-k adam -x'
 #   AREA         the part of test-all to run, for example unit/data, checkpoint, keras or slurm
-#   NAME         the benchmark that `make bench` runs
+#   NAME         the benchmark that `make bench` runs, or the parser of `make fuzz`
 #   GPU_PYTHON   the Python of test-gpu and gpu-horovod, where .venv has no GPU build of torch
 #
 # All paths are relative and programs run as `python -m`, so that the path of this directory may
@@ -41,7 +41,7 @@ ifndef IN_PARALLEL
 endif
 .DELETE_ON_ERROR:
 .PHONY: help demo doctor venv horovod mock-gpus mock-horovod gpu-horovod components test \
-        test-system test-all test-gpu lint docs bench clean distclean
+        test-system test-all test-gpu lint docs bench fuzz clean distclean
 
 help:
 	@echo 'make demo            install, and train on two ranks'
@@ -53,6 +53,7 @@ help:
 	@echo 'make lint            ruff and mypy'
 	@echo 'make docs            run the doctests, and build the manual in build/site'
 	@echo 'make bench NAME=...  run a benchmark; without NAME, list them'
+	@echo 'make fuzz            fuzz each parser for ten CPU minutes, or only NAME=...'
 	@echo 'make venv            install all Python packages into .venv'
 	@echo 'make horovod         also build Horovod'
 	@echo 'make mock-gpus       install the CUDA build of torch, and build the mock GPUs'
@@ -194,6 +195,11 @@ lint: .venv/stamp-all
 docs: .venv/stamp-all
 	$(PYTHON) -m pytest --doctest-modules hpc_dl
 	NO_MKDOCS_2_WARNING=1 $(PYTHON) -m mkdocs build --strict
+
+fuzz: .venv/stamp-all
+	$(PIP) atheris==3.0.0
+	failed=0; for name in $(or $(NAME),checkpoint packed hosts specs csv); do \
+	    $(PYTHON) tools/fuzz/run.py $$name || failed=1; done; exit $$failed
 
 include benchmarks/benchmarks.mk
 

@@ -72,7 +72,7 @@ def _accepts(kernel: Any, node: Any) -> bool:
 
 @functools.cache
 def _kernels() -> dict[str, list[Any]]:
-    """Return the ``KernelDef`` objects of XLA by operation, for CPUs and GPUs alike."""
+    """Return the ``KernelDef`` objects of XLA by operation, for both CPUs and GPUs."""
     from tensorflow.python.framework.kernels import get_all_registered_kernels
 
     with tf.init_scope():  # XLA registers its kernels when it first compiles something.
