@@ -518,6 +518,6 @@ def _dtype(x: Any) -> str:
     return _dtype_name(x.dtype)
 
 
-@functools.cache  # NumPy builds the name anew in each call, which takes as long as a small sum.
+@functools.cache  # NumPy rebuilds the name on every call, which takes as long as a small sum.
 def _dtype_name(dtype: Any) -> str:
     return str(getattr(dtype, "name", dtype))
