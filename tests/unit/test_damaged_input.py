@@ -1,5 +1,6 @@
 """Damaged and oversized input gets one of our errors. Most cases are findings of tools/fuzz."""
 
+import gzip
 import json
 import os
 import shutil
@@ -23,6 +24,8 @@ from hpc_dl.core.framework_variables import expand_counts, expand_hosts
 from hpc_dl.data import PackedDataset
 from hpc_dl.data.packed.index import encode_index, verify_shard
 from hpc_dl.data.packed.manifest import read_manifest
+from hpc_dl.data.packing.options import PackOptions
+from hpc_dl.data.packing.readers.csv_tables import read_csv
 from hpc_dl.errors import HpcDlError, OptionError
 from hpc_dl.launch.driver.hostfile import read_host_list, read_hostfile
 
@@ -217,3 +220,11 @@ def test_an_oversized_host_list(text: str, monkeypatch) -> None:
 @pytest.mark.parametrize("text", [f"topk:ratio={10**400}", "²", "9" * 5000], ids=short)
 def test_an_invalid_spec(text: str, tmp_path: Path) -> None:
     assert not is_accepted(TARGETS["specs"], text.encode(), tmp_path)
+
+
+def test_an_endless_csv_line_is_not_read_to_its_end(tmp_path: Path) -> None:
+    # A reader that reached the end would report the truncation instead.
+    path = tmp_path / "table.csv.gz"
+    path.write_bytes(gzip.compress(b"a,b\n" + b"x" * 30_000_000, 1)[:-100])
+    with pytest.raises(HpcDlError, match=r"table\.csv\.gz, line 2 .*--max-sample-size"):
+        read_csv([str(path)], PackOptions(max_sample_size=2_000_000))

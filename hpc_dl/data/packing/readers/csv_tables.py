@@ -370,7 +370,13 @@ def _encoding(path: str, options: PackOptions) -> tuple[str, int]:
         if given != "utf-8":
             return given, 0
         # The first non-ASCII character decides. A later error in UTF-8 means a damaged file.
+        line, unbroken = 1, 0
         while head and head.isascii() and b"\0" not in head:
+            # This may read the whole file, so an endless line must be refused here.
+            if b"\n" in head or b"\r" in head:
+                line, unbroken = line + (head.count(b"\n") or head.count(b"\r")), 0
+            elif (unbroken := unbroken + len(head)) > options.max_sample_size:
+                raise DataError(too_large(f"{path}, line {line}", None, options))
             head = file.read(1 << 20)
         sample = (head + file.read(4096)).lstrip(bytes(range(128)))[:4096].decode(errors="replace")
     if not sample.startswith("\ufffd") or sample[:1].encode() in head:
