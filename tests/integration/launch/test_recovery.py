@@ -111,6 +111,24 @@ def test_restarts_are_bounded(
     assert [action for _, action in actions()] == expected
 
 
+@pytest.mark.parametrize(
+    ("error", "code", "restarts"), [(ECC, 1, True), (ECC, 0, False), ("no such layer", 2, False)]
+)
+def test_a_device_error_counts_if_the_script_turns_it_into_an_exit_code(
+    launch: Launch, error: str, code: int, restarts: bool
+) -> None:
+    """Hydra does so with every exception."""
+    source = (
+        "if 'HPC_DL_STARTED_BEFORE' not in os.environ:\n"
+        f"    try: raise RuntimeError({error!r})\n"
+        f"    except Exception: sys.exit({code})\n"
+    )
+    done = launch(source, ranks=1, options=("--run-dir", RUN))
+    assert done.code == (0 if restarts else code), done.err
+    assert (("device error", "restart") in actions()) == restarts
+    assert (error in done.err) == restarts
+
+
 @pytest.mark.promise("A hung job is restarted")
 def test_a_hung_job_resumes_from_its_checkpoint() -> None:
     done = run("-n", 2, "--hang-timeout", 5, TRAINING, "hang")
