@@ -48,7 +48,9 @@ class Reporter:
             begin: The ``time.monotonic`` time at which the script started.
         """
         self._begin = time.monotonic() if begin is None else begin
-        self._folder, self._step = folder, 0
+        # The script may change its working directory, as Hydra does.
+        self._folder = None if folder is None else folder.absolute()
+        self._step = 0
         self._has_reported = False
         self.recorder: ReportRecorder | None = None
         """The recorder, on rank 0 only."""
@@ -149,7 +151,7 @@ class ReportRecorder:
             OptionError: The directory is not writable.
         """
         script = Path(sys.argv[0] if sys.argv else "").stem or "run"
-        self.folder = make_run_folder(folder, script, goes_on=True)
+        self.folder = make_run_folder(folder, script, goes_on=True).absolute()
         self._script, self._is_start = script, is_start
         self.ranks = 1
         self._has_resumed = False

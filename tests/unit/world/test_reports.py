@@ -48,6 +48,21 @@ def test_a_restart_overwrites_what_it_repeats(tmp_path: Path) -> None:
     assert steps_in(tmp_path) == [*range(1, 13)]
 
 
+@pytest.mark.parametrize("folder", [None, Path("runs/named")])
+def test_the_run_directory_survives_a_change_of_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, folder: Path | None
+) -> None:
+    """Hydra leaves its output directory before the reporter is closed."""
+    (tmp_path / "outputs").mkdir()
+    monkeypatch.chdir(tmp_path / "outputs")
+    reporter = Reporter(folder, 0, 1)
+    reporter.report({"loss": 1.0}, 1, 1)
+    monkeypatch.chdir(tmp_path)
+    reporter.close(complete=True)
+    assert len(list(tmp_path.glob("outputs/runs/*/summary.json"))) == 1
+    assert not (tmp_path / "runs").exists()
+
+
 def test_a_step_back_is_repeated_and_a_new_epoch_is_not(tmp_path: Path) -> None:
     train(tmp_path / "back", [1, 2, 3, 4, 3, 4, 5])
     assert steps_in(tmp_path / "back") == [1, 2, 3, 4, 5]
