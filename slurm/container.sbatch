@@ -38,6 +38,7 @@ fail() { echo "not requeued: $1" >&2; exit 1; }
 job=${SLURM_ARRAY_JOB_ID:-$SLURM_JOB_ID}${SLURM_ARRAY_TASK_ID:+_$SLURM_ARRAY_TASK_ID}
 grep -qx finished "$HPC_DL_OUTCOME" && exit 0
 grep -qxE 'saved|stopped' "$HPC_DL_OUTCOME" || fail "the script has neither finished nor saved"
+grep -qs '"from scratch"' "$HPC_DL_RUN_DIR/saves.jsonl" && fail "the script has started from scratch"
 ((requeues < max_requeues)) || fail "the job has reached max_requeues=$max_requeues"
 trap - TERM  # Slurm ends a requeued job with this signal
 for pause in 0 5 15 30; do  # a busy controller may not answer

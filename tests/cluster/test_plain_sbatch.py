@@ -256,6 +256,17 @@ def test_a_script_that_does_not_resume_cannot_overwrite_its_checkpoint(
 
 
 @pytest.mark.slow
+def test_a_script_that_starts_over_is_not_requeued_again(cluster: Cluster, tmp_path: Path) -> None:
+    # Hydra can give each start a new working directory.
+    source = "os.mkdir(str(start)); os.chdir(str(start))\n" + NUMPY
+    job = Job(cluster, tmp_path / "job", "srun", source, "--nodes=1", slow_starts=2)
+    job.warn()
+    job.warn(1)
+    job.ends_as("FAILED", 1)
+    assert "not requeued: the script has started from scratch" in job.log
+
+
+@pytest.mark.slow
 def test_strict_mode_a_failed_setup_and_a_busy_controller(cluster: Cluster, tmp_path: Path) -> None:
     text = (ROOT / "slurm/srun.sbatch").read_text()
     fails_once = 'NAME() { ! mkdir NAME 2>/dev/null && command NAME "$@"; }\n'
