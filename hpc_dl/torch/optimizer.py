@@ -104,7 +104,7 @@ def DistributedOptimizer(  # noqa: N802  (Horovod's name)
             but is an error with ``shard``, pipelines, ``Sum``, ``Min``, ``Max``, ``Product``,
             ``signsgd``, ``dgc``, ``demo``, the 1-bit optimizers, or after a rank has joined. In a
             step with fewer passes, call ``synchronize()`` before clipping. A ``GradScaler`` does so
-            itself, except with ``shard`` or a pipeline.
+            itself, except in a pipeline.
         op: ``Average``, ``Sum``, ``Min``, ``Max`` or ``Product`` of the gradients, or ``Adasum`` of
             the updates.
         gradient_predivide_factor: With ``Average``, divide by this factor before the sum, and by

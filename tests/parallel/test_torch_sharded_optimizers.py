@@ -391,6 +391,29 @@ def test_a_grad_scaler_unscales_a_short_step(device):
         torch.testing.assert_close(result, results[0])
 
 
+@pytest.mark.parametrize("shard", ["optimizer", "gradients"])
+@pytest.mark.parametrize("clips", [False, True])
+def test_all_ranks_skip_a_short_step_in_which_one_overflows(shard, clips, device):
+    nets = [model(device), model(device)]
+    for net, options in zip(
+        nets, ({}, {"shard": shard, "backward_passes_per_step": 2}), strict=True
+    ):
+        optimizer = make_optimizer(Custom, net, **options)
+        scaler = torch.amp.GradScaler(device.type, init_scale=1024.0)
+        for step, passes in enumerate([2, 1, 2, 1]):
+            net.zero_grad()
+            factor = torch.inf if step == 1 and hvd.rank() == 1 else 1
+            for part in range(passes):
+                scaler.scale(loss_of(net, 2 * step + part) * factor).backward()
+            if clips:
+                scaler.unscale_(optimizer)
+                clip_grad_norm_(net.parameters(), 0.01)
+            scaler.step(optimizer)
+            scaler.update()
+        assert scaler.get_scale() == 512.0
+    torch.testing.assert_close(*(net.state_dict() for net in nets))
+
+
 @pytest.mark.parametrize(
     "seed", [1, *(pytest.param(n, marks=pytest.mark.slow) for n in range(2, 12))]
 )

@@ -917,7 +917,7 @@ class GradientSynchronizer:
 
     def _watch_scalers(self) -> None:
         """Have scalers call ``synchronize_for_scaler``, since backward may leave work undone."""
-        if self._is_replicated:
+        if self._microbatches == 1:
             reduce_before_unscaling.install()
 
     def synchronize_for_scaler(self) -> None:
@@ -925,7 +925,7 @@ class GradientSynchronizer:
         is_final = self._reduced is not None and not self._incomplete and not self._late
         # A rank that has skipped backward takes part. Assigned gradients wait for `step`.
         takes_part = self.has_gradients() or (self._has_reduced and not self.synchronized)
-        if takes_part and not is_final and self._is_replicated and self._claimant() is None:
+        if takes_part and not is_final and self._microbatches == 1 and self._claimant() is None:
             self._is_unscaling = True
             try:
                 self.synchronize_for_clipping()
