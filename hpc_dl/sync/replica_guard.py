@@ -106,9 +106,11 @@ def check_replicas(
         f"first {names[first]!r}, on {listed} against rank 0. Usual causes: no broadcast "
         "of the initial parameters, an optimizer that is not wrapped, a layer that changes its "
         "weights in forward, as Embedding(max_norm=) does (renormalize the whole table after "
-        "step() instead), gradients that a rank modifies after the reduction, a rank-dependent "
-        "step, or an update under torch.compile on GPUs, whose kernels each rank tunes for itself "
-        "(set TORCHINDUCTOR_DETERMINISTIC=1). If the ranks are meant to differ, pass guard=False"
+        "step() instead), a layer that initializes itself in its first call (run a forward pass "
+        "before the broadcast), gradients that a rank modifies after the reduction, a "
+        "rank-dependent step, or an update under torch.compile on GPUs, whose kernels each rank "
+        "tunes for itself (set TORCHINDUCTOR_DETERMINISTIC=1). If the ranks are meant to differ, "
+        "pass guard=False"
     )
 
 

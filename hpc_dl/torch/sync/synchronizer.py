@@ -65,6 +65,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 import torch
 
 from hpc_dl.comm import Op
+from hpc_dl.comm.base import warn_once
 from hpc_dl.comm.protocol import Array, stays_alone
 from hpc_dl.compress import Policy
 from hpc_dl.core.arrays import host_view
@@ -102,6 +103,11 @@ _SHARED = (
 _INPUT_GRADIENTS = (
     "To differentiate only with respect to inputs, such as for forces in validation, call "
     "backward(inputs=[x]) or torch.autograd.grad(), which involve no optimizer and no other rank"
+)
+_LOST_GRAPH = (
+    "backward(create_graph=True) was called, but the reduction of gradients is not differentiable, "
+    "so a loss that is computed from p.grad gets a wrong gradient, or none. Compute such a loss "
+    "from torch.autograd.grad(..., create_graph=True)"
 )
 
 
@@ -659,6 +665,8 @@ class GradientSynchronizer:
         except MismatchError as error:
             error.add_note(f"This rank is reducing gradients in backward(). {_INPUT_GRADIENTS}")
             raise
+        if self._creates_graph:
+            warn_once(self._group.comm.rank, _LOST_GRAPH)
         self._watch_final()
         if not each_pass:
             first = next(p for p, count in counts.items() if count == self.passes)

@@ -15,6 +15,7 @@ from torch.utils.checkpoint import checkpoint
 
 import hpc_dl.torch as hvd
 from hpc_dl.comm import run_threads
+from hpc_dl.comm.base import warn_once
 from hpc_dl.compress import only
 from hpc_dl.errors import HpcDlError, MismatchError, UnsupportedError
 from hpc_dl.sync.rank_state import CHOICE_KEY
@@ -688,6 +689,35 @@ def test_an_embedding_that_renormalizes_its_rows_is_named():
 
     with pytest.raises(HpcDlError, match="max_norm"):
         on_ranks(main)
+
+
+def test_a_layer_that_initializes_itself_from_its_first_batch_is_named():
+    def main(rank):
+        shift, batch = ones(), torch.tensor(float(rank))
+        optimizer = sgd([shift])
+        shift.data.fill_(-batch)
+        (batch + shift).sum().backward()
+        optimizer.step()
+
+    with pytest.raises(HpcDlError, match="forward pass before the broadcast"):
+        on_ranks(main)
+
+
+@pytest.mark.filterwarnings("ignore:Using backward.. with create_graph")
+@pytest.mark.parametrize("create_graph", [False, True])
+def test_reducing_gradients_that_have_a_graph_warns_once(create_graph, caplog):
+    def main(rank):
+        w = ones()
+        optimizer = sgd([w])
+        for _ in range(2):
+            (gradient,) = torch.autograd.grad(w.square().sum(), w, create_graph=True)
+            gradient.square().sum().backward(create_graph=create_graph)
+            optimizer.step()
+            optimizer.zero_grad()
+
+    warn_once.cache_clear()
+    on_ranks(main)
+    assert caplog.text.count("backward(create_graph=True)") == int(create_graph)
 
 
 def test_a_one_bit_optimizer_refuses_a_pass_that_was_not_announced():
