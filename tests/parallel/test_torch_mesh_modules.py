@@ -265,6 +265,30 @@ def test_a_module_that_mixes_dtypes_trains_with_a_warning(recomputes, dtype, dev
     assert ("cast_inputs=True" in caplog.text) == (hvd.rank() == 0)
 
 
+class Normalized(nn.Module):
+    def __init__(self):
+        super().__init__()
+        torch.manual_seed(0)
+        self.layers = nn.Sequential(nn.Linear(4, 4, bias=False), nn.BatchNorm1d(4))
+        self.norm = nn.BatchNorm1d(4)  # outside the blocks
+
+    def forward(self, x):
+        return {"loss": (self.layers(self.norm(x)) - x - 1).square().mean()}
+
+
+@pytest.mark.parametrize("options", [{}, {"cast_inputs": True}, {"activation_checkpointing": True}])
+def test_batch_norm_keeps_float32_statistics_under_mixed_precision(options, device):
+    plain, x = Normalized(), torch.randn(32, 4)
+    model = hvd.parallelize(Normalized(), dtype=torch.bfloat16, device=device, **options)
+    for _ in range(2):
+        plain(x)["loss"].backward()
+        model.step({"x": x})
+    for ours, theirs in zip(model.parameters(), plain.parameters(), strict=True):
+        torch.testing.assert_close(whole(ours.grad), theirs.grad, atol=0.03, rtol=0.03)
+    statistics = model.module.norm.running_var.cpu()
+    torch.testing.assert_close(statistics, plain.norm.running_var, atol=2e-3, rtol=0)
+
+
 def test_other_modules_keep_their_speed_and_their_compiled_functions():
     double, intercepted = torch.compile(lambda x: 2 * x, backend="eager", fullgraph=True), []
 

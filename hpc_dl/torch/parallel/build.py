@@ -23,7 +23,12 @@ from hpc_dl.torch.parallel.blocks import BlockBounds, BlockOrder, choose_blocks
 from hpc_dl.torch.parallel.blueprint import Blueprint, allocate, move_buffers, replace_parameters
 from hpc_dl.torch.parallel.model import ParallelModel
 from hpc_dl.torch.parallel.muon import distribute_muon
-from hpc_dl.torch.parallel.precision import DtypeFallback, cast_outside_blocks, run_under_autocast
+from hpc_dl.torch.parallel.precision import (
+    DtypeFallback,
+    cast_outside_blocks,
+    match_running_statistics,
+    run_under_autocast,
+)
 from hpc_dl.torch.parallel.sharding import (
     REPLICATE,
     SHARD,
@@ -267,13 +272,15 @@ def distribute(
         raise
     move_buffers(model, device)
     blocks = choose_blocks(model, settings.blocks)
+    is_mixed = settings.dtype not in (None, torch.float32)
+    if is_mixed:
+        match_running_statistics(model)
     if mesh.tensor_size > 1:
         parallel = TensorParallel(plan, grid[TENSOR])
         replace_parameters(model, parallel.split(model))
         for block in blocks:
             parallel.localize(block)
         parallel.localize(model, blocks)
-    is_mixed = settings.dtype not in (None, torch.float32)
     uses_autocast = is_mixed and not (settings.cast_inputs or _is_transformers(model))
     if uses_autocast and not compilers:  # A compiled graph cannot catch an operator's error.
         DtypeFallback(device).attach(model, blocks if settings.activation_checkpointing else ())

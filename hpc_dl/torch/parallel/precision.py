@@ -53,6 +53,35 @@ def cast_outside_blocks(model: nn.Module, blocks: Sequence[nn.Module], dtype: to
             layer.forward = _casting(layer.forward, dtype)
 
 
+def match_running_statistics(model: nn.Module) -> None:
+    """Give batch normalization its weights in the dtype of its statistics, as its kernels require.
+
+    FSDP rounds the weights but no buffers. Rounded statistics would lose their small updates.
+    """
+    for layer in model.modules():
+        if isinstance(layer, nn.modules.batchnorm._NormBase) and layer.affine:
+            layer.forward = _with_matching_weights(layer)
+
+
+@inlined
+def _with_matching_weights(layer: Any) -> Callable[..., Any]:
+    forward = layer.forward
+
+    @functools.wraps(forward)
+    def with_matching_weights(*args: Any, **kwargs: Any) -> Any:
+        # Dynamo does not let code under activation checkpointing modify a module.
+        if torch.compiler.is_compiling() or layer.running_mean is None:
+            return forward(*args, **kwargs)
+        weights = {name: p for name, p in layer._parameters.items() if p is not None}
+        layer._parameters.update({n: p.to(layer.running_mean.dtype) for n, p in weights.items()})
+        try:
+            return forward(*args, **kwargs)
+        finally:
+            layer._parameters.update(weights)
+
+    return with_matching_weights
+
+
 @inlined
 def _casting(forward: Callable[..., Any], dtype: torch.dtype) -> Callable[..., Any]:
     def cast(x: torch.Tensor) -> torch.Tensor:
