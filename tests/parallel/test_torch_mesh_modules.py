@@ -265,6 +265,29 @@ def test_a_module_that_mixes_dtypes_trains_with_a_warning(recomputes, dtype, dev
     assert ("cast_inputs=True" in caplog.text) == (hvd.rank() == 0)
 
 
+@pytest.mark.slow
+def test_a_recomputed_backbone_is_told_to_turn_off_its_cache(caplog):
+    transformers = pytest.importorskip("transformers")
+    sizes = {"hidden_size": 4, "intermediate_size": 4, "num_attention_heads": 1}
+    config = transformers.LlamaConfig(vocab_size=8, num_hidden_layers=1, **sizes)
+
+    class Reward(nn.Module):
+        def __init__(self):
+            super().__init__()
+            self.backbone = transformers.LlamaModel(config)
+
+        def forward(self, **batch):
+            return {"loss": self.backbone(**batch).last_hidden_state.mean()}
+
+    warn_once.cache_clear()
+    model = hvd.parallelize(Reward(), activation_checkpointing=True, device="cpu")
+    tokens = torch.ones(2, 3, dtype=torch.long)
+    model(input_ids=tokens, use_cache=False)["loss"].backward()
+    assert "use_cache=False" not in caplog.text
+    model(input_ids=tokens)  # With padding, its backward pass would fail.
+    assert ("use_cache=False" in caplog.text) == (hvd.rank() == 0)
+
+
 class Normalized(nn.Module):
     def __init__(self):
         super().__init__()

@@ -13,6 +13,7 @@ from torch.distributed.fsdp import FSDPModule, MixedPrecisionPolicy
 from torch.distributed.tensor import Shard
 from torch.utils.checkpoint import checkpoint
 
+from hpc_dl.comm.base import warn_once
 from hpc_dl.core.dynamo import inlined
 from hpc_dl.errors import OptionError, UnsupportedError
 from hpc_dl.sync.parameters import ParameterSpec, check_parameters
@@ -46,7 +47,7 @@ from hpc_dl.torch.pipelining.compilation import (
     whole_graph,
 )
 from hpc_dl.torch.pipelining.schedules import find_schedule
-from hpc_dl.world import CallSignature, Mesh, current
+from hpc_dl.world import CallSignature, Mesh, current, rank
 from hpc_dl.world import mesh as make_mesh
 from hpc_dl.world.layout import REMAINING, ModelLimits, check_layout, layouts, limits_of
 
@@ -319,6 +320,13 @@ def _recomputed(forward: Callable[..., Any]) -> Callable[..., Any]:
     def checkpointed(*args: Any, **kwargs: Any) -> Any:
         if not torch.is_grad_enabled():
             return forward(*args, **kwargs)
+        if kwargs.get("use_cache") and not torch.compiler.is_compiling():
+            warn_once(
+                rank(),
+                "activation_checkpointing=True runs each block again during backward, which "
+                "extends its key-value cache twice, so backward may fail or give wrong gradients. "
+                "Pass use_cache=False where your module calls the Transformers model",
+            )
 
         def call(*values: Any) -> Any:
             named = zip(kwargs, values[len(args) :], strict=True)
