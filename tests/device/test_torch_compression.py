@@ -147,7 +147,7 @@ def test_two_phases_of_a_torch_codec_stay_on_the_device(device, counted, monkeyp
     with counted() as c:
         training.take(range(WARMUP, STEPS))
     assert (c.syncs, c.to_host, c.to_device) == (0, 0, 0), c
-    assert "alltoall" in c.collectives
+    assert {"alltoall", "send"} & set(c.collectives)  # NCCL runs an all-to-all as sends.
     assert equal_on_all_ranks(training.net)
     assert furthest(training.net, Training(spec, "cpu").take(range(STEPS)).net) <= 1e-6
 

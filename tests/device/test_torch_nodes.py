@@ -81,13 +81,13 @@ def test_gradients_are_not_overwritten_during_their_reduction(
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("strategy", "most"), [("diloco:every=2", 3.2), ("sparseloco:every=2", 4.4)]
+    ("strategy", "most"), [("diloco:every=2", 3.2), ("sparseloco:every=2", 10)]
 )
 def test_the_rounds_of_sharded_workers_stay_on_the_device(strategy, most, device, counted):
     """A round does not synchronize, and keeps three more copies of the rank's shard.
 
-    Its temporaries are as large as a parameter. SparseLoCo also copies the residual of one bucket,
-    which here is the whole model.
+    Its temporaries are as large as a parameter. SparseLoCo encodes a bucket in one batch, which
+    takes up to seven copies of it. Here the whole model is one bucket.
     """
     torch.manual_seed(0)
     net = nn.Sequential(*(nn.Linear(256, 256) for _ in range(24))).to(device)
@@ -106,5 +106,7 @@ def test_the_rounds_of_sharded_workers_stay_on_the_device(strategy, most, device
             optimizer.step()
         assert step < 2 or c.syncs == 0, c
         peak = max(peak, torch.accelerator.max_memory_allocated())
+    torch.accelerator.synchronize()
+    assert (torch.accelerator.memory_allocated() - without_strategy) / shard <= 3.2
     optimizer.finish()
     assert (peak - without_strategy) / shard <= most
