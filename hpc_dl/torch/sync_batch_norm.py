@@ -318,8 +318,9 @@ def _sum_gradients(sums: Tensor, group: ProcessSet) -> Tensor:
 
 def _dense(x: Tensor) -> Tensor:
     """Return ``x`` in a memory format that the kernels accept, keeping channels-last."""
-    formats = torch.channels_last, torch.channels_last_3d
-    return x if any(x.is_contiguous(memory_format=form) for form in formats) else x.contiguous()
+    # With a generator here, Dynamo fails in torch 2.14.
+    channels_last = torch.channels_last_3d if x.ndim == 5 else torch.channels_last
+    return x if x.is_contiguous(memory_format=channels_last) else x.contiguous()
 
 
 def _wide(x: Tensor) -> torch.dtype:
