@@ -170,6 +170,8 @@ class OmissionChecks:
     def _check_batches(self) -> None:
         self._record_batches()
         for name, old, new in self._in_both_runs("batches"):
+            if old.get("has_budget") != new["has_budget"]:
+                continue  # A budget cannot be compared with a number of samples.
             # The script may compensate with its batch size, or with gradient accumulation.
             before, now = old["batch"] * old["passes"], new["batch"] * new["passes"]
             if old["ranks"] != new["ranks"] and old["batch"] != new["batch"] and before != now:
@@ -184,7 +186,12 @@ class OmissionChecks:
 
     def _record_batches(self) -> None:
         self._settings["batches"] = {
-            name: {"ranks": sampler.size, "batch": use.global_batch, "passes": self._passes[name]}
+            name: {
+                "ranks": sampler.size,
+                "batch": use.global_batch,
+                "has_budget": use.has_budget,
+                "passes": self._passes[name],
+            }
             for name, sampler, use in self._tracked_samplers()
             if self._passes.get(name)  # Otherwise it is for validation.
         }

@@ -11,6 +11,7 @@ class SamplerUse(NamedTuple):
     """The number of steps that this process has counted."""
     global_batch: float
     """The samples in a step of all ranks, or the sum of their budgets."""
+    has_budget: bool
     is_mid_epoch: bool
     """Whether a loop over the sampler is under way, and has batches left."""
     is_managed: bool

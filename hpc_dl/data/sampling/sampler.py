@@ -874,6 +874,7 @@ class ShardedSampler:
         return SamplerUse(
             self._counted,
             self._budget * self.size if self._budget else self._division.per_step,
+            self._budget is not None,
             self._position.consumed > 0 and (self._in_batch or not self._looped),
             self._is_managed,
             self._has_uneven_steps,
