@@ -5,8 +5,9 @@ import subprocess
 
 def ranks_of(launcher: int) -> list[int]:
     """Return the processes that run the script of an ``hpc-dl launch``."""
+    # Without -ww, ps cuts the commands at COLUMNS, which readline exports under pytest.
     listed = subprocess.run(
-        ["ps", "-e", "-o", "pid=,ppid=,args="], capture_output=True, text=True, check=True
+        ["ps", "-eww", "-o", "pid=,ppid=,args="], capture_output=True, text=True, check=True
     )
     rows = [line.split(None, 2) for line in listed.stdout.splitlines()]
     below, grown = {launcher}, True

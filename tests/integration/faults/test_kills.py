@@ -64,6 +64,7 @@ def test_random_kills_do_not_change_the_weights(kind: tuple[str, str], tmp_path:
     kills = runs = 0
     while kills < KILLS:
         runs += 1
+        assert runs <= kills + KILLS, "the kills do not reach the ranks"
         folder = tmp_path / f"run-{runs}"
         while not (folder / "summary.json").exists():
             after = random.uniform(0.2, 1.0) * straight.seconds if kills < KILLS else None
