@@ -230,8 +230,8 @@ def _remove_and_install(group: str, index: int, module: str, target: str) -> Non
     owner, name = locate(module, target)
     if isinstance(owner, type):
         setattr(owner, name, _Gone())
-    else:
-        delattr(owner, name)
+    else:  # An instance may take the attribute from its class.
+        delattr(owner if name in vars(owner) else type(owner), name)
     patch = _declare(group)[index]
     patch.is_installed, patch.problems, patch.modules = False, {}, [module]
     patch.apply = lambda *_: sys.exit("the patch was applied")
