@@ -80,7 +80,8 @@ def run(
         )
         for name, (job, *options) in commands.items()
     }
-    said = in_turn.run(scripts, 2, len(scripts) * TIMEOUT, **environment)
+    # The CPU computes for a simulated device, and without AVX-512 is some 30 times slower in bf16.
+    said = in_turn.run(scripts, 2, 2 * len(scripts) * TIMEOUT, **environment)
     return {name: Finished("FAILED" in out, out, "", folder / name) for name, out in said.items()}
 
 
