@@ -5,6 +5,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import in_turn
+import mock_gpus
 import pytest
 import simulator
 from device_runs import (
@@ -181,7 +182,8 @@ def test_a_compiled_job_trains_like_an_eager_one(
     environment, options = on_accelerator, (*TINY_GPT[1:], "--steps", 3)
     if job == "digits":
         options = ("--batch-size", 256)
-        if environment[simulator.DEVICE] == "sim":  # Tracing mispredicts its channels-last strides.
+        # Tracing mispredicts the strides of their channels-last convolutions.
+        if environment[simulator.DEVICE] == "sim" or mock_gpus.IS_ACTIVE:
             environment = accelerator_environment(None)
     setup, check = tmp_path / "setup.py", tmp_path / "check.py"
     setup.write_text("import torch\ntorch.compiler.set_default_backend('aot_eager')\n")
