@@ -51,6 +51,8 @@ class Run:
 
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_a_resumed_run_ends_as_the_undisturbed_one(name, caplog, device):
+    hvd.init()
+    caplog.clear()  # It warns if another test file has imported Horovod.
     expected = Run(name, device).go(*range(7)).weights()
     first = Run(name, device).go(*range(4))
     common, own = saved(first.part.state()), saved(first.part.rank_state())
