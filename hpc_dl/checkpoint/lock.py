@@ -16,6 +16,7 @@ import socket
 import sys
 import threading
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
@@ -52,6 +53,8 @@ RESERVE, RESERVE_BYTES = "room", 1 << 16
 _FOLDER = re.compile(r"lock\.(\d+)")
 #: The tokens of the locks that this process has released without being able to record it.
 _unrecorded: set[str] = set()
+#: The locks that only a pending save still needs, by token; see `Lock.keep_while`.
+_kept: dict[str, tuple["Lock", Callable[[], bool]]] = {}
 
 
 class Lock:
@@ -104,11 +107,16 @@ class Lock:
                 "separate directories"
             )
 
+    def keep_while(self, is_saving: Callable[[], bool]) -> None:
+        """Let the next `Lock` of this process take over once ``is_saving`` returns False."""
+        _kept[self.owner.token] = self, is_saving
+
     def release(self) -> None:
         """Release the lock. A second call, or one in a forked process, does nothing."""
         if self._released.is_set() or os.getpid() != self.owner.pid:
             return
         self._released.set()
+        _kept.pop(self.owner.token, None)
         atexit.unregister(self.release)
         self._thread.join()
         try:
@@ -245,6 +253,9 @@ def _latest_abandoned(root: Path, new: Owner, lease: float, lost: str) -> int:
     while (owner := latest.owner) is not None and owner.token not in {lost, *_unrecorded}:
         if _is_copied(root, latest.number, owner):
             break
+        if owner.pid == new.pid and owner.token in _kept:
+            _release_after_save(root, owner, lease)
+            break
         alive = owner.is_alive(new)
         if alive is None:
             before, latest = latest, _wait_for_heartbeat(root, latest, lease)
@@ -257,6 +268,20 @@ def _latest_abandoned(root: Path, new: Owner, lease: float, lost: str) -> int:
             )
         break
     return latest.number
+
+
+def _release_after_save(root: Path, owner: Owner, seconds: float) -> None:
+    """Release a kept lock. The wait is limited, because a failed rank may never join the save."""
+    lock, is_saving = _kept[owner.token]
+    deadline = time.monotonic() + seconds
+    while is_saving():
+        if time.monotonic() > deadline:
+            raise CheckpointError(
+                f"an earlier Checkpointer of this process is still saving to {root} after "
+                f"{seconds:g} s; try again later, or restart the script"
+            )
+        time.sleep(0.05)
+    lock.release()
 
 
 def _is_copied(root: Path, number: int, owner: Owner) -> bool:

@@ -93,9 +93,12 @@ class Shutdown:
         self.is_closed = True
         self._monitor.close()
         self._unsaved.clear()
-        lock = self._session.directory.lock
-        # A pending save keeps the lock, which is then released at exit.
-        if lock is not None and not self._session.writer.busy:
+        lock, writer = self._session.directory.lock, self._session.writer
+        if lock is None:
+            return
+        if writer.busy:  # It is released at exit, or when the script opens the directory again.
+            lock.keep_while(lambda: writer.busy)
+        else:
             lock.release()
 
     def leave(self, error: BaseException | None) -> None:
