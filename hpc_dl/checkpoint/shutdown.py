@@ -93,9 +93,10 @@ class Shutdown:
         self.is_closed = True
         self._monitor.close()
         self._unsaved.clear()
-        lock, writer = self._session.directory.lock, self._session.writer
+        lock = self._session.directory.lock
         if lock is None:
             return
+        writer = self._session.writer
         if writer.busy:  # It is released at exit, or when the script opens the directory again.
             lock.keep_while(lambda: writer.busy)
         else:
