@@ -437,6 +437,7 @@ def test_world_of_an_mpi_communicator() -> None:
 
     import hpc_dl.world as world
 
+    world.shutdown()  # init() would keep a world that an earlier test file has started.
     reverse = MPI.COMM_WORLD.Split(0, -MPI.COMM_WORLD.rank)
     world.init_framework(reverse)
     assert world.rank() == world.size() - 1 - MPI.COMM_WORLD.rank
