@@ -5,6 +5,7 @@
 
 import json
 
+import mock_gpus
 import optimizer_guard
 import pytest
 import torch
@@ -88,7 +89,8 @@ def test_three_steps_equal_one_process_and_resume_under_another_layout(kind, tin
     models, errors = [], []
     for number, mesh in enumerate(meshes()):
         options = {"microbatches": 2, "activation_checkpointing": number % 2 == 0}
-        if kind == "mixtral" and device.type == "sim":  # It lacks CUDA's histc of integers.
+        if kind == "mixtral" and (device.type == "sim" or mock_gpus.IS_ACTIVE):
+            # Both lack CUDA's histc of integers.
             options["experts_implementation"] = "eager"
         models.append(model := hvd.parallelize(source, mesh, device=device, **options))
         optimizer = tiny.adam(model)

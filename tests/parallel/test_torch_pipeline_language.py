@@ -4,6 +4,7 @@ import copy
 import logging
 import os
 
+import mock_gpus
 import pytest
 import simulator
 import torch
@@ -52,8 +53,8 @@ def _no_fake_tensors(monkeypatch, request):
 
 def language_model(kind, **options):
     transformers = pytest.importorskip("transformers")
-    if kind == "mixtral" and os.environ.get(simulator.DEVICE) == "sim":
-        # The simulator lacks CUDA's histc of integers.
+    if kind == "mixtral" and (os.environ.get(simulator.DEVICE) == "sim" or mock_gpus.IS_ACTIVE):
+        # Both lack CUDA's histc of integers.
         options["experts_implementation"] = "eager"
     sizes = {"hidden_size": 16, "intermediate_size": 16, "num_attention_heads": 2}
     sizes |= {"num_key_value_heads": 2, "num_hidden_layers": 2 * hvd.size()}
