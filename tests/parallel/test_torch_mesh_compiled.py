@@ -67,8 +67,9 @@ class Net(nn.Module):
 
 
 def batch(length=4, mesh=None):
-    tokens, labels = torch.randint(7, (2, 12, length), generator=torch.Generator().manual_seed(0))
-    labels[:2] = labels[5, 1:] = -100  # An average of the micro-batches' means would be wrong.
+    """Return a rank's samples, which form two equal micro-batches on up to four ranks."""
+    tokens, labels = torch.randint(7, (2, 24, length), generator=torch.Generator().manual_seed(0))
+    labels[:4] = labels[10, 1:] = -100  # An average of the micro-batches' means would be wrong.
     rank, size = (0, 1) if mesh is None else (mesh.data_rank, mesh.data_size)
     return {"tokens": tokens.chunk(size)[rank], "labels": labels.chunk(size)[rank]}
 
