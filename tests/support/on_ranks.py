@@ -2,6 +2,7 @@
 
 import gc
 import os
+import sys
 from collections.abc import Iterator
 
 import pytest
@@ -29,6 +30,16 @@ def _process_sets_of_this_file() -> Iterator[None]:
     if world.is_initialized():
         for process_set in list(world.current().process_sets.values()):
             world.remove_process_set(process_set)
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _device_meshes_of_this_file() -> None:
+    """Empty DTensor's cache, which returns an equal mesh even if its groups have been destroyed."""
+    if "torch.distributed.tensor" in sys.modules:
+        from torch.distributed.tensor import debug
+
+        if hasattr(debug, "_clear_sharding_prop_cache"):  # It is private, so a version may lack it.
+            debug._clear_sharding_prop_cache()
 
 
 def pytest_sessionfinish() -> None:
