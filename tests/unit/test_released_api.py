@@ -9,7 +9,7 @@ import released_api
 pytestmark = pytest.mark.system
 
 
-RELEASES = ["92707bf", "91a63e8", "9791634", "0.2.0", "0.3.0"]
+RELEASES = ["92707bf", "91a63e8", "9791634", "0.2.0", "0.3.0", "0.4.0"]
 
 
 @pytest.fixture(params=RELEASES)
