@@ -21,6 +21,8 @@ if TYPE_CHECKING:
 FILES, MANIFEST, CHANGES = "files", "manifest", "changes"
 #: In a snapshot: a marker for each file that the job writes, and the warnings of its starts.
 CLAIMS, NOTES = "claims", "notes"
+#: In a snapshot: for each file that a command names, a tally of the Python processes that got it.
+TALLIES = "tallies"
 
 
 def read(path: str) -> "Optional[bytes]":

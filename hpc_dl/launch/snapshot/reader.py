@@ -1,7 +1,8 @@
 """Give a Python process the submitted contents of the code and configuration that have changed.
 
 The process runs in the real project. It reads an unchanged file from there, and every write goes
-where the program sends it. ``os`` stays untouched, unless the job's start has found changes.
+where the program sends it. ``stat`` and listings stay untouched, unless the job's start has found
+changes.
 
 A snapshot holds a copy of this file as ``sitecustomize.py``, through which it reaches the Python
 processes that a rank starts. Those may belong to another environment, so this file must run on
@@ -17,7 +18,7 @@ from importlib import machinery
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from typing import Any, Iterator, List, Optional, Set, Tuple
+    from typing import Any, Dict, Iterator, List, Optional, Set, Tuple
 if TYPE_CHECKING or __package__:
     from hpc_dl.launch.snapshot import manifest
 else:
@@ -37,6 +38,8 @@ _CHANGES = {
 #: The functions of ``os`` that describe a path. ``shutil.copy2`` needs the last two.
 _DESCRIBING = ("stat", "lstat", "access", "listxattr", "getxattr")
 _MAX_REMEMBERED = 10000
+#: Translates the characters that may surround a file's name in a command to spaces.
+_SEPARATORS = dict.fromkeys(map(ord, "\t\n/\\'\"`=,:;&|<>(){}"), " ")
 
 
 class Snapshot(manifest.Snapshot):
@@ -52,7 +55,8 @@ class Snapshot(manifest.Snapshot):
         self._elsewhere: Set[str] = set()
         self._claimed: Set[str] = set()
         self._reported = {path for path in self.changed if path in self.files}
-        self._is_first = os.environ.get("RANK", os.environ.get("SLURM_PROCID", "0")) == "0"
+        self.is_first = os.environ.get("RANK", os.environ.get("SLURM_PROCID", "0")) == "0"
+        self.commands = _Commands(self)
 
     def directory(self, path: "Any") -> str:
         """Resolve a directory, or return "" if the snapshot knows no file below it."""
@@ -91,6 +95,15 @@ class Snapshot(manifest.Snapshot):
             return manifest.stamp(original) == self.changed[original] and not self.is_own(original)
         return original in self.changed_directories and not manifest.stamp(original)
 
+    def still_differs(self, original: str) -> bool:
+        """Return whether the job's start has found a path changed, and it `differs` even now."""
+        if original not in self.changed:
+            return original in self.changed_directories and self.differs(original)
+        # Opening the file for a mere listing would count it among those that the script has read.
+        if manifest.stamp(original) == self.changed[original]:
+            return not self.is_own(original)
+        return self.differs(original)
+
     def find_changed(self, path: "Any") -> "Optional[str]":
         """Return the copy to read in place of a file, or None. That of an added file is missing."""
         original = self.original(path)
@@ -99,7 +112,7 @@ class Snapshot(manifest.Snapshot):
         if not self.differs(original):
             if self.is_new(original) and manifest.stamp(original) and not self.is_own(original):
                 self.claim(original)  # A later start must not hide what this one has read.
-                if self._is_first:
+                if self.is_first:
                     self.warn(f"the job reads {original}, which is new since the submission")
             # A path such as scripts/../model.py may lead through a directory that was removed.
             is_cut_off = os.pardir in os.fsdecode(path) and not manifest.stamp(path)
@@ -109,7 +122,7 @@ class Snapshot(manifest.Snapshot):
             # After an OSError, many scripts would go on with their default configuration.
             remedy = manifest.remedy(self.folder)
             raise RuntimeError(f"the code snapshot has lost {original}; {remedy}")
-        if self._is_first and original not in self._reported:
+        if self.is_first and original not in self._reported:
             self._reported.add(original)
             fact = "has changed while the job ran, and Python reads the submitted version"
             if original not in self.files:
@@ -122,6 +135,10 @@ class Snapshot(manifest.Snapshot):
 
     def audit(self, event: str, arguments: "Tuple[Any, ...]") -> None:
         """Record the files that this process is about to change; an audit hook."""
+        if event == "subprocess.Popen":
+            if self.commands.begin(arguments[1]):
+                self.commands.watch_subprocess()
+            return
         if event == "open" and arguments[2] & (os.O_WRONLY | os.O_RDWR):
             path = self.original(arguments[0])
             if arguments[2] & os.O_EXCL and path in self.files and manifest.stamp(path):
@@ -174,6 +191,132 @@ class Snapshot(manifest.Snapshot):
             self.warn(f"cannot record that the job writes {path}: {error}")
 
 
+class _Commands:
+    """Claims the copied files that a command of this process names, if they change while it runs.
+
+    Comparing all files would cost each rank thousands of requests per command. It would also let
+    in every edit that the user makes while the job unpacks a dataset or waits for its training.
+    """
+
+    def __init__(self, snapshot: Snapshot) -> None:
+        self._snapshot = snapshot
+        self._paths_by_name: Dict[str, List[str]] = {}
+        for path in snapshot.files:
+            self._paths_by_name.setdefault(os.path.basename(path), []).append(path)
+        #: The state and the tally of each file that a running command names.
+        self._before: Dict[str, Tuple[str, str]] = {}
+        self._reported: Set[str] = set()
+        self._watches_subprocess = False
+
+    def begin(self, command: object) -> bool:
+        """Note the state of a command's files before it starts, and return whether it has any."""
+        try:
+            paths = self._files_of(command)
+            for path in paths:
+                tally = self._tally_of(path)
+                if not manifest.stamp(tally):
+                    os.makedirs(os.path.dirname(tally), exist_ok=True)
+                    io.FileIO(tally, "a").close()
+                self._before[path] = self._look_at(path)
+        except OSError:  # The command must run all the same. Reading a changed file then warns.
+            return False
+        return bool(paths)
+
+    def end(self, command: object) -> None:
+        """Claim the files that have changed since `begin`."""
+        if not self._before:
+            return
+        try:
+            for path in self._files_of(command):
+                state, tally = self._look_at(path)
+                former_state, former_tally = self._before.pop(path, (state, tally))
+                if state != former_state and tally == former_tally:
+                    self._claim(path)
+        except OSError:  # As in `begin`.
+            return
+
+    def exempt_arguments(self, arguments: "List[str]") -> None:
+        """Keep the command that has started this process from claiming the process's arguments.
+
+        A Python process claims its own writes, so any other change to these files is an edit.
+        """
+        for path in self._named_in(" ".join(arguments)):
+            tally = self._tally_of(path)
+            if manifest.stamp(tally):
+                try:
+                    with io.FileIO(tally, "a") as file:
+                        file.write(b".")
+                except OSError as error:
+                    self._snapshot.warn(f"cannot record that Python reads {path}: {error}")
+
+    def watch_subprocess(self) -> None:
+        """Call `end` when a ``Popen`` finds that its process has exited.
+
+        This waits for the first use of ``subprocess``, which imports modules that a script might
+        shadow.
+        """
+        if self._watches_subprocess:
+            return
+        self._watches_subprocess = True
+        import functools
+        import subprocess
+
+        def observe(method: "Any") -> "Any":
+            @functools.wraps(method)
+            def observed(process: "Any", *args: object, **kwargs: object) -> object:
+                was_running = process.returncode is None
+                code = method(process, *args, **kwargs)
+                if was_running and code is not None:
+                    self.end(process.args)
+                return code
+
+            return observed
+
+        for name in ("wait", "poll"):
+            if hasattr(subprocess.Popen, name):  # The script may have put a function in its place.
+                setattr(subprocess.Popen, name, observe(getattr(subprocess.Popen, name)))
+
+    def _files_of(self, command: object) -> "Set[str]":
+        """Return the copied files that a command names, itself or in its shell scripts."""
+        words = command if isinstance(command, (list, tuple)) else [command]
+        texts = [os.fsdecode(word) for word in words if isinstance(word, (str, bytes, os.PathLike))]
+        paths = self._named_in(" ".join(texts))
+        scripts = {path for path in paths if path.endswith(".sh")}
+        for script in scripts:
+            paths |= self._named_in(os.fsdecode(manifest.read(script) or b""))
+        return paths - scripts
+
+    def _named_in(self, text: str) -> "Set[str]":
+        """Return the copied files whose names occur in a text, with their links and targets."""
+        # Directories are ignored, because a command may change its own or take one from a variable.
+        words = f" {text} ".translate(_SEPARATORS)
+        paths: Set[str] = set()
+        for name, files in self._paths_by_name.items():
+            if name in text and f" {name} ".translate(_SEPARATORS) in words:
+                paths.update(files)
+        aliases = self._snapshot.aliases
+        paths.update([target for link, target in aliases.items() if link in paths])
+        paths.update([link for link, target in aliases.items() if target in paths])
+        return {path for path in paths if path in self._snapshot.files}
+
+    def _tally_of(self, path: str) -> str:
+        return f"{os.path.join(self._snapshot.folder, manifest.TALLIES)}{path}.txt"
+
+    def _look_at(self, path: str) -> "Tuple[str, str]":
+        # A stamp alone would miss a change within one second on Lustre.
+        state = f"{manifest.checksum(manifest.read(path))} {manifest.stamp(path)}"
+        return state, manifest.stamp(self._tally_of(path))
+
+    def _claim(self, path: str) -> None:
+        self._snapshot.claim(path)
+        if self._snapshot.is_first and path not in self._reported:
+            self._reported.add(path)
+            self._snapshot.warn(
+                f"{path} has changed during a command that names it, so the job reads the "
+                "current version from now on"
+            )
+
+
 class _Wrapper:
     """Replaces a built-in function. Like that, it is pickled by name and never becomes a method."""
 
@@ -207,13 +350,19 @@ def _open(
     return call(file, mode, *args, **kwargs)
 
 
+def _system(snapshot: Snapshot, call: "Any", command: object) -> object:
+    snapshot.commands.begin(command)
+    status = call(command)
+    snapshot.commands.end(command)
+    return status
+
+
 def _describe(
     snapshot: Snapshot, call: "Any", path: object = None, *args: object, **kwargs: object
 ) -> object:
     original = snapshot.original(path) if kwargs.get("dir_fd") is None else ""
-    is_listed = original in snapshot.changed or original in snapshot.changed_directories
     follows = call.__name__ != "lstat" and kwargs.get("follow_symlinks", True)
-    if is_listed and (follows or original not in snapshot.aliases) and snapshot.differs(original):
+    if (follows or original not in snapshot.aliases) and snapshot.still_differs(original):
         path = snapshot.copy_of(original)
     return call(path, *args, **kwargs)
 
@@ -262,8 +411,7 @@ def _list(snapshot: Snapshot, call: "Any", path: "Any" = None) -> object:
 
     def differs(entry: "Any") -> bool:
         original = os.path.join(folder, os.fsdecode(getattr(entry, "name", entry)))
-        is_listed = original in snapshot.changed or original in snapshot.changed_directories
-        return is_listed and snapshot.differs(original)
+        return snapshot.still_differs(original)
 
     path, copy = os.fspath(path), snapshot.copy_of(folder)
     current = [] if snapshot.differs(folder) else [x for x in call(path) if not differs(x)]
@@ -331,7 +479,7 @@ def install(snapshot: Snapshot) -> None:
     open_code = io.open_code
     io.open_code = lambda path: open_code(snapshot.find_changed(path) or path)
     sys.addaudithook(snapshot.audit)
-    wrappers = [_Wrapper(io, "open", _open, snapshot)]
+    wrappers = [_Wrapper(io, "open", _open, snapshot), _Wrapper(os, "system", _system, snapshot)]
     if snapshot.changed:
         wrappers += [_Wrapper(os, x, _describe, snapshot) for x in _DESCRIBING if hasattr(os, x)]
         wrappers += [_Wrapper(os, name, _list, snapshot) for name in ("listdir", "scandir")]
@@ -380,6 +528,7 @@ def _customize_site() -> None:
             # The interpreter reads the script of `python SCRIPT` in C, so let this file run it.
             options = getattr(sys, "orig_argv", [])[1 : -len(arguments)]
             os.execv(sys.executable, [sys.executable, *options, __file__, *arguments])
+        snapshot.commands.exempt_arguments(getattr(sys, "orig_argv", arguments))
         install(snapshot)
     this = sys.modules.pop("sitecustomize")
     try:
