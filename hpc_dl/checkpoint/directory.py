@@ -107,7 +107,7 @@ class CheckpointDirectory:
             return Inherited()
         newest, saved = entries[0], entries[0].manifest.facts
         refusal = check_owner(self.root, newest)
-        foreign_result = describe_foreign_result(self.root, saved)
+        foreign_result = describe_foreign_result(self.root, saved, newest.manifest.created)
         return Inherited(refusal, newest.step, foreign_result, recorded_gap(saved))
 
     def record_gap(self, seconds: float) -> None:

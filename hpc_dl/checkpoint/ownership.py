@@ -41,7 +41,7 @@ def log_other_owner(entry: Entry) -> None:
     is_same_run = (author.run, author.run_id) == (this.run, this.run_id)
     if not is_same_run or (not this.run and author.command and author.words != this.words):
         log.warning("continuing from %s, which was saved by %s", entry.folder, author)
-    note_resume(entry.folder, entry.manifest.facts)
+    note_resume(entry.folder, entry.manifest.facts, entry.manifest.created)
 
 
 def check_owner(root: Path, newest: Entry) -> str:

@@ -12,6 +12,7 @@ import shlex
 import sys
 from collections.abc import Mapping
 from contextlib import suppress
+from datetime import datetime
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -77,6 +78,21 @@ def current_author() -> Author:
             text = json.dumps([" ".join(words).split(), variables], sort_keys=True)
             submitted = hashlib.sha256(text.encode()).hexdigest()[:16]
     return Author(run, identity, command, submitted)
+
+
+def was_submitted_before(moment: str) -> bool:
+    """Return whether ``hpc-dl submit`` or ``resume`` queued this job before an ISO 8601 time.
+
+    The result is False if either time is unknown. It reads a file, so call it on one rank.
+    """
+    run = os.environ.get(RUN_DIR)
+    if not run or SUPERVISOR not in os.environ:
+        return False
+    _, record = _identify(Path(run))
+    try:
+        return datetime.fromisoformat(record["submitted"]) < datetime.fromisoformat(moment)
+    except (KeyError, TypeError, ValueError):
+        return False
 
 
 def _identify(run: Path) -> tuple[str, Mapping[str, Any]]:

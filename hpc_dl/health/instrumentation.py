@@ -93,6 +93,10 @@ _CHECKPOINT_FUNCTIONS = {
     ),
 }
 _AUDITED = frozenset(("open", "os.rename", "os.remove"))
+#: The suffixes of configuration files, apart from JSON, which is as often data.
+CONFIGURATION = (".yaml", ".yml", ".toml", ".gin", ".ini", ".cfg")
+#: A dataset may have a JSON file for each sample.
+_MAX_CONFIGURATIONS = 100_000
 _MAX_FRAMES = 200
 _SAVES = "the timing of checkpoints and their protection from being overwritten"
 
@@ -117,6 +121,8 @@ class Observations:
         """Set by the reader of ``loaded``. A data set may consist of checkpoint files, too."""
         self.loaded: float | None = None
         """The modification time of the newest checkpoint that was loaded while ``is_starting``."""
+        self.configurations: set[str] | None = None
+        """The configuration files that the script has read, or None if it is not watched."""
         self.optimizers: dict[int, Any] = {}
         """Weak references to the torch optimizers that have taken a step, by ID."""
         self.ddp: Callable[[], Any] | None = None
@@ -173,6 +179,30 @@ def watch_files(callback: Callable[[FileEvent], None]) -> None:
     watch_checkpoints()
     _add_audit_hook()
     _file_callbacks.append(callback)
+
+
+def watch_configurations() -> None:
+    """Record the configuration files that this process reads. Call it before the script starts."""
+    paths: set[str] = set()
+
+    def note(event: FileEvent) -> None:
+        is_configuration = event.path.endswith((*CONFIGURATION, ".json"))
+        if event.action == "read" and is_configuration and len(paths) < _MAX_CONFIGURATIONS:
+            paths.add(event.path)
+
+    observed.configurations = paths
+    watch_files(note)
+
+
+@contextmanager
+def unwatched_files() -> Iterator[None]:
+    """Hide this thread's file operations from `watch_files`, because they are not the script's."""
+    was_hidden = _thread.in_callback
+    _thread.in_callback = True
+    try:
+        yield
+    finally:
+        _thread.in_callback = was_hidden
 
 
 def watch_steps() -> None:
@@ -492,6 +522,7 @@ def _add_audit_hook() -> None:
 
 def _stop_watching_files() -> None:
     _file_callbacks.clear()
+    observed.configurations = None
     observed.is_starting = False
 
 

@@ -50,8 +50,10 @@ from hpc_dl.core.stopping import shutdown
 from hpc_dl.core.task_map import hydra_host
 from hpc_dl.errors import Interrupted, LaunchError
 from hpc_dl.health import accounting, instrumentation
+from hpc_dl.health.instrumentation import watch_configurations
 from hpc_dl.health.memory import record_killed_worker
 from hpc_dl.health.memory_usage import oom_kills
+from hpc_dl.health.settings import run_directory
 from hpc_dl.health.start import start_monitoring
 from hpc_dl.launch import protocol
 from hpc_dl.launch.processes import core_sharing_variables, die_with_parent
@@ -107,6 +109,8 @@ def main(arguments: Sequence[str]) -> None:
             lightning.save_lightning_on_request()
         if place.rank == 0:
             resume_guard.install(os.environ, is_submitted=SUPERVISOR in os.environ)
+            if run_directory(os.environ) is not None:
+                watch_configurations()
         report = _run_script(arguments)
         if report.code == 0 and os.getpid() == process:
             check_library_sizes(expected or place.mpi_size)

@@ -1,7 +1,8 @@
 """Report a script that continues from a checkpoint which other code or configuration has saved.
 
-Continuing after an edit is often intended, so the files are only named. But a script that then has
-nothing left to train would present the former experiment's result as that of the edited one.
+Continuing after an edit is often intended, as when an export is repaired, so the files are only
+named. But a run that was already queued when the checkpoint was saved is a second experiment. If it
+has nothing left to train, it fails rather than present the first one's result as its own.
 """
 
 import json
@@ -10,7 +11,8 @@ import os
 import time
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
@@ -22,13 +24,14 @@ from hpc_dl.core.run_identity import (
     describe_remedy,
     is_entitled,
     is_same_command,
+    was_submitted_before,
 )
 from hpc_dl.core.stopping.shutdown import at_clean_exit
 from hpc_dl.core.text import shortened
 from hpc_dl.errors import CheckpointError
 from hpc_dl.health.instrumentation import observed
 from hpc_dl.health.settings import run_directory
-from hpc_dl.observe.sources import source_checksums
+from hpc_dl.observe.sources import may_have_read, source_checksums
 
 log = logging.getLogger("hpc_dl.checkpoint")
 
@@ -38,15 +41,66 @@ SOURCES_KEY = "sources"
 _EVENT = "edited"
 
 
+class _Comparison:
+    """The differences between this run and the one that has saved a checkpoint."""
+
+    def __init__(self, path: Path, facts: Mapping[str, Any], saved_at: str) -> None:
+        self._path = path
+        self._author = Author.from_facts(facts)
+        self._different = _different_files(facts)
+        self._reported: set[str] = set()
+        this = current_author()
+        self.is_same_script = self._author.words[0] == this.words[0]
+        self._is_same_command = is_same_command(self._author, this)
+        self._must_train = (
+            bool(self._different)
+            and self._is_same_command
+            and not is_entitled(path, self._author, this)
+            and was_submitted_before(saved_at)
+        )
+
+    def edited_files(self) -> list[str]:
+        """Return the different files that the script has read so far."""
+        return [name for name in self._different if may_have_read(name)]
+
+    def report_edits(self) -> None:
+        """Warn of the edited files, naming each only once."""
+        if names := [name for name in self.edited_files() if name not in self._reported]:
+            self._reported.update(names)
+            _warn(f"{self._path} was saved with another version of {shortened(names)}")
+
+    def warning(self) -> str:
+        """Return the warning for ending with the checkpoint's weights, or ""."""
+        if edited := self.edited_files():
+            difference = f"with another version of {shortened(edited)}"
+        elif not self._is_same_command:
+            difference = f"by `{self._author.command}`"
+        else:
+            return ""
+        return (
+            f"nothing was trained, so the weights are those of {self._path}, which was saved "
+            f"{difference}. To train from the start, use another checkpoint directory"
+        )
+
+    def error(self) -> str:
+        """Return the error for ending with the checkpoint's weights, or ""."""
+        if not self._must_train or not (edited := self.edited_files()):
+            return ""
+        return (
+            f"this run has trained nothing: its weights are those of {self._author}, which saved "
+            f"{self._path} with another version of {shortened(edited)} after this run was "
+            f"submitted. {describe_remedy(self._path, self._author)}"
+        )
+
+
 @dataclass
 class Continuation:
-    """The verdict on this process, should it end without having trained."""
+    """The checkpoints that this process has loaded, and whether it has trained since."""
 
     has_trained: bool = False
     optimizer_steps: int = 0
     """The steps that preceded the resume, such as those with which an optimizer is tried out."""
-    warning: str = ""
-    error: str = ""
+    loaded: list[_Comparison] = field(default_factory=list)
 
 
 continuation = Continuation()
@@ -54,42 +108,45 @@ continuation = Continuation()
 
 def note_training() -> None:
     """Record that this process has trained, so that its result is its own."""
-    continuation.has_trained = True
+    if not continuation.has_trained:
+        continuation.has_trained = True
+        _report_edits()  # The script may have read more files since it resumed.
 
 
-def note_resume(path: Path, facts: Mapping[str, Any]) -> None:
-    """Name the files that differ from those of a checkpoint that is loaded. Call it on rank 0."""
-    author, this, edited = Author.from_facts(facts), current_author(), _edited_files(facts)
-    if edited:
-        _warn(f"{path} was saved with another version of {edited}")
+def note_resume(path: Path, facts: Mapping[str, Any], saved_at: str) -> None:
+    """Name the files that differ from those of a checkpoint that is loaded. Call it on rank 0.
+
+    Args:
+        path: The checkpoint.
+        facts: The entries that were stored with it.
+        saved_at: The time of its save in ISO 8601 format, or "" if that is unknown.
+    """
+    comparison = _Comparison(path, facts, saved_at)
+    comparison.report_edits()
     # Another script, such as an evaluation, is not expected to train.
-    is_same_script = author.words[0] == this.words[0]
-    if is_same_script and (edited or not is_same_command(author, this)):
-        difference = f"with another version of {edited}" if edited else f"by `{author.command}`"
-        continuation.warning = (
-            f"nothing was trained, so the weights are those of {path}, which was saved "
-            f"{difference}. To train from the start, use another checkpoint directory"
-        )
-        continuation.optimizer_steps = observed.steps
-        continuation.error = describe_foreign_result(path, facts)
-        at_clean_exit(_warn_if_untrained)  # Under plain mpirun, nothing calls `check_result`.
+    if comparison.is_same_script:
+        # Loading its own best weights at the end does not undo a script's training.
+        if comparison.warning() or not continuation.loaded:
+            continuation.optimizer_steps = observed.steps
+        continuation.loaded.append(comparison)
+        at_clean_exit(_warn_at_end)  # Under plain mpirun, nothing calls `check_result`.
 
 
-def describe_foreign_result(path: Path, facts: Mapping[str, Any]) -> str:
+def modification_time(path: Path) -> str:
+    """Return the time of a file for `note_resume`, in whole seconds like that of a submission."""
+    try:
+        return datetime.fromtimestamp(path.stat().st_mtime, UTC).isoformat(timespec="seconds")
+    except OSError:  # Lightning also loads from URLs.
+        return ""
+
+
+def describe_foreign_result(path: Path, facts: Mapping[str, Any], saved_at: str) -> str:
     """Return the error for ending with a checkpoint's weights, or "" if this run may do so.
 
-    It may not if it continues another run, with other files, only because of its command. A job
-    without a run directory may be the same experiment, repeated for its edited evaluation.
+    It may not if it was submitted before the save, has read other versions of the files, and
+    continues the other run only because of its command. The arguments are those of `note_resume`.
     """
-    if not (edited := _edited_files(facts)):
-        return ""
-    author, this = Author.from_facts(facts), current_author()
-    if not this.run or is_entitled(path, author, this) or not is_same_command(author, this):
-        return ""
-    return (
-        f"this run has trained nothing: its weights are those of {author}, which saved {path} "
-        f"with another version of {edited}. {describe_remedy(path, author)}"
-    )
+    return _Comparison(path, facts, saved_at).error()
 
 
 def check_result() -> None:
@@ -98,9 +155,9 @@ def check_result() -> None:
     Raises:
         CheckpointError: Its weights are those of another run.
     """
-    if continuation.error and not _has_trained():
-        raise CheckpointError(continuation.error)
-    _warn_if_untrained()
+    if (origin := _origin_of_weights()) and (error := origin.error()):
+        raise CheckpointError(error)
+    _warn_at_end()
 
 
 def read_edits(run: Path) -> list[str]:
@@ -109,24 +166,32 @@ def read_edits(run: Path) -> list[str]:
     return list(dict.fromkeys(str(x.get("text")) for x in entries if x.get("event") == _EVENT))
 
 
-def _edited_files(facts: Mapping[str, Any]) -> str:
-    """Name the files that both a checkpoint and this process have, with different contents."""
+def _different_files(facts: Mapping[str, Any]) -> list[str]:
+    """Return the files that both a checkpoint and this process have, with different contents."""
     saved = facts.get(SOURCES_KEY)
     if not isinstance(saved, dict):  # Earlier releases recorded none.
-        return ""
-    names = [name for name, now in source_checksums().items() if saved.get(name, now) != now]
-    return shortened(names)
+        return []
+    return [name for name, now in source_checksums().items() if saved.get(name, now) != now]
 
 
-def _has_trained() -> bool:
+def _origin_of_weights() -> _Comparison | None:
+    """Return the last loaded checkpoint that differs from this run, unless this run has trained."""
     has_stepped = observed.steps > continuation.optimizer_steps or observed.has_uncounted_steps
-    return continuation.has_trained or has_stepped
+    if continuation.has_trained or has_stepped:
+        return None
+    return next((loaded for loaded in reversed(continuation.loaded) if loaded.warning()), None)
 
 
-def _warn_if_untrained() -> None:
-    warning, continuation.warning = continuation.warning, ""
-    if warning and not _has_trained():
-        _warn(warning)
+def _report_edits() -> None:
+    for comparison in continuation.loaded:
+        comparison.report_edits()
+
+
+def _warn_at_end() -> None:
+    _report_edits()
+    if origin := _origin_of_weights():
+        _warn(origin.warning())
+    continuation.loaded.clear()
 
 
 def _warn(text: str) -> None:

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from hpc_dl.core.launcher_env import SNAPSHOT, real_path
 from hpc_dl.core.run_identity import named_path
+from hpc_dl.health.instrumentation import CONFIGURATION, observed, unwatched_files
 
 #: The most modules, and the most configuration files. Every manifest lists them.
 _MAX_FILES = 250
@@ -18,10 +19,13 @@ _MAX_FILES = 250
 _MAX_ENTRIES = 2000
 #: A larger file is data.
 _MAX_BYTES = 1 << 20
-_CONFIGURATION = (".yaml", ".yml", ".toml", ".gin", ".ini", ".cfg")
+
+#: The resolved path of each file in `source_checksums`.
+_targets: dict[str, str] = {}
 
 
 @cache
+@unwatched_files()
 def source_checksums() -> dict[str, int]:
     """Return the CRC-32 of each file, by its path from the script's directory. Call it on one rank.
 
@@ -40,7 +44,19 @@ def source_checksums() -> dict[str, int]:
                 # A link keeps its name, so that giving it another target counts as an edit.
                 name = os.path.relpath(Path(real_path(path.parent), path.name), home)
                 checksums[name] = zlib.crc32(path.read_bytes())
+                _targets[name] = real_path(path)
     return checksums
+
+
+def may_have_read(name: str) -> bool:
+    """Return False for a file of `source_checksums` that the script is known not to have read."""
+    if name.endswith(".py") or observed.configurations is None:
+        return True
+    target = _targets[name]
+    # Comparing names first avoids resolving every file of a dataset.
+    names = (os.path.basename(name), os.path.basename(target))
+    paths = [path for path in observed.configurations.copy() if os.path.basename(path) in names]
+    return any(real_path(path) == target for path in paths)
 
 
 def _own_modules() -> Iterator[Path]:
@@ -59,18 +75,18 @@ def _own_modules() -> Iterator[Path]:
 def _configuration_files(home: Path) -> Iterator[Path]:
     """Yield the files that may configure the script in ``home``, the most likely ones first."""
     for path in map(named_path, sys.argv[1:]):
-        if path.endswith((*_CONFIGURATION, ".json", ".py")):
+        if path.endswith((*CONFIGURATION, ".json", ".py")):
             yield Path(path)
     with suppress(OSError):
         for folder in dict.fromkeys((home, Path.cwd())):
             with os.scandir(folder) as entries:
                 names = sorted(entry.name for entry in islice(entries, _MAX_ENTRIES))
             for name in names:
-                if name.endswith(_CONFIGURATION) or ("config" in name and name.endswith(".json")):
+                if name.endswith(CONFIGURATION) or ("config" in name and name.endswith(".json")):
                     yield folder / name
                 elif name in ("conf", "config", "configs"):
                     below = sorted(islice((folder / name).rglob("*"), _MAX_ENTRIES))
-                    yield from (x for x in below if x.suffix in (*_CONFIGURATION, ".json"))
+                    yield from (x for x in below if x.suffix in (*CONFIGURATION, ".json"))
     with suppress(KeyError, OSError):
         copied = os.fsdecode(Path(os.environ[SNAPSHOT], "index").read_bytes()).split("\0")
-        yield from (Path(path) for path in copied if path.endswith((*_CONFIGURATION, ".json")))
+        yield from (Path(path) for path in copied if path.endswith((*CONFIGURATION, ".json")))

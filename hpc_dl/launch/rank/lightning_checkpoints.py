@@ -28,7 +28,7 @@ from hpc_dl.core.run_identity import (
     read_object,
 )
 from hpc_dl.errors import CheckpointError
-from hpc_dl.observe.edits import SOURCES_KEY, note_resume
+from hpc_dl.observe.edits import SOURCES_KEY, modification_time, note_resume
 from hpc_dl.observe.sources import source_checksums
 
 log = logging.getLogger("hpc_dl")
@@ -105,7 +105,7 @@ def check(path: str, checkpoint: Mapping[str, Any], is_named: bool, is_rank_0: b
     if is_rank_0 and (author.run, author.run_id) != (this.run, this.run_id):
         log.warning("continuing from %s, which was saved by %s", path, author)
     if is_rank_0 and is_marked and not is_named:
-        note_resume(Path(path), checkpoint[KEY])
+        note_resume(Path(path), checkpoint[KEY], modification_time(Path(path)))
 
 
 def _find(folder: Path) -> dict[int, tuple[Path, Author | None]]:

@@ -19,7 +19,7 @@ from hpc_dl.core.run_identity import (
     read_object,
 )
 from hpc_dl.errors import CheckpointError
-from hpc_dl.observe.edits import SOURCES_KEY, note_resume
+from hpc_dl.observe.edits import SOURCES_KEY, modification_time, note_resume
 from hpc_dl.observe.sources import source_checksums
 
 log = logging.getLogger("hpc_dl")
@@ -74,7 +74,7 @@ def note_start(checkpoint: str | os.PathLike[str] | None) -> float:
     if checkpoint is None:
         return 0.0
     facts = read_object(Path(checkpoint, _AUTHOR))
-    note_resume(Path(checkpoint), facts)
+    note_resume(Path(checkpoint), facts, modification_time(Path(checkpoint, _AUTHOR)))
     return recorded_gap(facts)
 
 

@@ -325,7 +325,14 @@ def run_script(steps: int, saves_last: bool = True) -> None:
     edits.check_result()
 
 
-def finish_and_edit(enter: Enter, file: str = "config.toml") -> None:
+def backdate(run: str) -> None:
+    """Make a run look as if it had waited in the queue since before all checkpoints."""
+    path = Path(run, "submit.json")
+    values = json.loads(path.read_text())
+    path.write_text(json.dumps(values | {"submitted": "2020-01-01T00:00:00+00:00"}))
+
+
+def finish_and_edit(enter: Enter, file: str = "config.toml", was_queued: bool = True) -> None:
     """Finish the run `first`, edit a file, and enter the run `second` of the same command."""
     Path(file).parent.mkdir(parents=True, exist_ok=True)
     for run in ("first", "second"):
@@ -334,6 +341,8 @@ def finish_and_edit(enter: Enter, file: str = "config.toml") -> None:
         enter(run)
         if run == "first":
             run_script(2)
+    if was_queued:
+        backdate("second")
 
 
 @pytest.mark.parametrize(
@@ -367,8 +376,47 @@ def test_an_edited_run_fails_with_the_result_of_another(enter: Enter, saves_last
             run_script(2, saves_last)
     option = str(error.value).partition("pass `")[2].partition("`")[0]
     hpc_dl("resume", "second", *option.split())
+    backdate("second")
     enter("second")
     run_script(2, saves_last)
+
+
+@pytest.mark.parametrize("is_submitted", [True, False])
+def test_a_repaired_export_succeeds_and_its_save_is_kept(
+    enter: Enter,
+    is_submitted: bool,
+    caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    finish_and_edit(enter, "train.py", was_queued=not is_submitted)
+    if not is_submitted:  # as under srun.sbatch or `hpc-dl launch`
+        monkeypatch.delenv("HPC_DL_SUPERVISOR")
+    state = {"weights": np.ones(1)}
+    with Checkpointer("checkpoints").track(state=state) as checkpoint:
+        step = checkpoint.restore()
+        state["weights"] += 1
+        checkpoint.save(step)
+    edits.check_result()
+    assert "nothing was trained" in caplog.text
+    with Checkpointer("checkpoints").track(state=state) as checkpoint:
+        checkpoint.restore()
+    assert state["weights"] == 2
+
+
+def test_only_a_queued_lightning_run_fails_with_the_result_of_another(enter: Enter) -> None:
+    submit("first")
+    enter("first")
+    saved = {lightning_checkpoints.KEY: lightning_checkpoints.owner_facts(True)}
+    Path("last.ckpt").touch()
+    Path("train.py").write_text("# edited")
+    submit("second")
+    enter("second")
+    lightning_checkpoints.check("last.ckpt", saved, False, True)
+    edits.check_result()
+    backdate("second")
+    lightning_checkpoints.check("last.ckpt", saved, False, True)
+    with pytest.raises(CheckpointError, match="trained nothing"):
+        edits.check_result()
 
 
 @pytest.mark.parametrize("change", ["file", "argument", "nothing"])
@@ -415,7 +463,7 @@ model.fit(x, x, epochs={epochs})  # {run}
 
 @pytest.mark.slow
 def test_an_edited_run_may_train_in_a_fit_without_our_callback() -> None:
-    for run, epochs, fails in (("first", 0, False), ("idle", 0, True), ("tuned", 1, False)):
+    for run, epochs, warns in (("first", 0, False), ("idle", 0, True), ("tuned", 1, False)):
         Path("train.py").write_text(TWO_FITS.format(run=run, epochs=epochs))
         done = subprocess.run(
             [sys.executable, "-m", "hpc_dl.cli", "launch", "-n", "1", "--run-dir", run, "train.py"],
@@ -425,4 +473,4 @@ def test_an_edited_run_may_train_in_a_fit_without_our_callback() -> None:
             timeout=180,
             check=False,
         )
-        assert bool(done.returncode) == ("trained nothing" in done.stderr) == fails, done.stderr
+        assert (done.returncode, "nothing was trained" in done.stderr) == (0, warns), done.stderr

@@ -399,7 +399,7 @@ def test_stat_and_listings_agree_with_open_after_any_changes(project, seed):
     assert start().stdout == expected
 
 
-def test_os_is_replaced_only_if_the_start_finds_changes(project):
+def test_stat_and_listings_are_replaced_only_if_the_start_finds_changes(project):
     script = """\
 import os, posix
 names = [x for x in sorted(os.__all__) if callable(getattr(posix, x, None))]
@@ -407,20 +407,103 @@ print(*(x for x in names if getattr(os, x) is not getattr(posix, x)))
 """
     create(project, {"train.py": script})
     submit("train.py")
-    assert start().stdout == "\n"
+    assert start().stdout == "system\n"
     create(project, {"added.yaml": ""})
-    assert start().stdout == "access getxattr listdir listxattr lstat scandir stat\n"
+    assert start().stdout == "access getxattr listdir listxattr lstat scandir stat system\n"
 
 
 def test_an_edit_with_the_same_size_and_time_is_noticed_during_the_job(project):
     edit = "cp -p a.py old; sed -i s/1/2/ a.py a.yaml; touch -r old a.py; rm b.py"
-    script = f"import os; os.system({edit!r}); import a, b; print(open('a.yaml').read())"
+    # The command names no file, so its changes stand for those of a user.
+    script = "import os; os.system('eval $EDIT'); import a, b; print(open('a.yaml').read())"
     create(project, {"train.py": script, "a.py": "print(1)", "b.py": "print(1)", "a.yaml": "1"})
     submit("train.py")
-    done = start()
+    done = start(EDIT=edit)
     assert done.stdout == "1\n1\n1\n"
     assert "a.yaml has changed while the job ran" in done.stderr
     assert python("-c", "import a").stdout == "2\n"  # The job has left no bytecode of its version.
+
+
+COMMANDS = """\
+import os, pathlib, subprocess, sys
+if "WRITES" in os.environ:
+    assert os.system("echo 2 >a.yaml; rm gone.yaml; exit 3") == 3 << 8
+    subprocess.run(["sed", "-i", "s/1/2/", pathlib.Path("b c.yaml"), b"settings.py"])
+    subprocess.check_call("cp -p d.yaml old; echo 2 >d.yaml; touch -r old d.yaml", shell=True)
+    os.popen("sh prepare.sh").close()
+    process = subprocess.Popen(f"{sys.executable} -c 'print(2)' >f.yaml", shell=True)
+    while process.poll() is None:
+        pass
+import settings
+for name in ("a", "b c", "d", "conf/e", "f", "link", "gone"):
+    try:
+        print(open(f"{name}.yaml").read())
+    except FileNotFoundError:
+        print("missing")
+"""
+
+
+def test_all_ranks_and_starts_read_what_a_command_has_written(project):
+    create(project, {f"{x}.yaml": "1\n" for x in ("a", "b c", "d", "conf/e", "f", "gone")})
+    create(project, {"train.py": COMMANDS, "settings.py": "print(1)"})
+    create(project, {"prepare.sh": "cd conf\necho 2 >e.yaml\n"})
+    Path("link.yaml").symlink_to("a.yaml")
+    submit("train.py")
+    first = start(WRITES="1")
+    assert first.stdout.split() == start().stdout.split() == ["2"] * 7 + ["missing"]
+    assert "a.yaml has changed during a command" in first.stderr
+
+
+def test_a_command_does_not_reveal_the_users_edits(project):
+    """The user edits before a command, after it, and while the job waits for its training."""
+    script = """\
+import os, subprocess, sys
+subprocess.run(["cat", "before.yaml", "after.yaml"], capture_output=True)
+for _ in range(2):
+    subprocess.run([sys.executable, "stage.py", "--config=during.yaml"])
+print(*(open(f"{name}.yaml").read() for name in ("before", "during", "after")))
+"""
+    stage = "import os, model; print(1); os.system('eval $EDIT')"
+    create(project, {"train.py": script, "stage.py": stage, "model.py": "print(1)"})
+    create(project, {f"{name}.yaml": "1" for name in ("before", "during", "after")})
+    submit("train.py")
+    create(project, {"before.yaml": "2"})
+    assert start(EDIT="sed -i s/1/2/ *.py *.yaml").stdout.split() == ["1"] * 7
+    assert Path("during.yaml").read_text() == "2"
+
+
+@pytest.mark.parametrize(("command", "requests"), [("ffmpeg -i 7.mp4", 0), ("cat 17.yaml", 7)])
+def test_a_command_costs_requests_only_for_the_files_that_it_names(
+    project, monkeypatch, command, requests
+):
+    create(project, {f"{number}.yaml": "" for number in range(50)})
+    submit("train.py")
+    view = reader.Snapshot(str(project / "run" / storage.FOLDER))
+    monkeypatch.setattr(manifest, "read", reads := Mock(wraps=manifest.read))
+    monkeypatch.setattr(manifest, "stamp", stamps := Mock(wraps=manifest.stamp))
+    view.commands.begin(command)
+    view.commands.end(command)
+    assert reads.call_count + stamps.call_count <= requests
+
+
+def test_only_files_that_the_script_has_read_count_as_edited(project):
+    script = """\
+import os
+open("early.yaml").close()
+os.listdir()
+from hpc_dl.checkpoint import Checkpointer
+with Checkpointer("checkpoints").track(state={"weight": 1}) as checkpoint:
+    if not checkpoint.restore():
+        checkpoint.save(1)
+open("late.yaml").close()
+"""
+    for run in ("first", "second"):
+        create(project, {"train.py": script, "early.yaml": run, "late.yaml": run, "x.yaml": run})
+        submit("train.py", "--run-dir", run)
+        create(project, {"x.yaml": "edited in the queue", "early.yaml": "edited in the queue"})
+        done = start(run, HPC_DL_RUN_DIR=str(project / run))
+    named = re.findall(r"another version of (.*?yaml)(?:\.|\n)", done.stderr)
+    assert named == ["early.yaml", "late.yaml", "early.yaml, late.yaml"]
 
 
 @pytest.mark.parametrize("write", ["open('a.yaml', 'x')", "os.rename('missing', 'a.yaml')"])
