@@ -7,7 +7,7 @@ from importlib.util import find_spec
 
 from hpc_dl.comm.choice import has_gpu, installed_horovod
 from hpc_dl.core.dynamo import inlined
-from hpc_dl.core.launcher_env import TIMELINE, TRACKERS
+from hpc_dl.core.launcher_env import TIMELINE, TRACKERS, scheduled_job
 from hpc_dl.world import process_sets as registry
 from hpc_dl.world import state
 from hpc_dl.world.process_sets import ProcessSet
@@ -35,6 +35,10 @@ def init_framework(
 
         check_trackers(trackers)
     begins = not is_initialized()
+    if begins and scheduled_job()[0]:  # Slurm signals a rank's children, too.
+        from hpc_dl.core.stopping.children import protect_early_workers
+
+        protect_early_workers()
     world = state.start(comm, framework)
     registry.start(world, process_sets)
     if begins and TIMELINE in os.environ:

@@ -21,25 +21,39 @@ from typing import Any
 from weakref import WeakValueDictionary
 
 from hpc_dl.core import processes
+from hpc_dl.core.import_hooks import when_imported
 from hpc_dl.core.patching import patch
 
 _SIGNALS = (signal.SIGTERM, signal.SIGUSR1)
-#: The main functions of the workers of pools and loaders. They have nothing to clean up.
-_WORKERS = (
-    "multiprocessing.pool.worker",
-    "concurrent.futures.process._process_worker",
-    "torch.utils.data._utils.worker._worker_loop",
-)
+#: The main functions of the workers of loaders and pools.
+_LOADER_WORKER = "torch.utils.data._utils.worker._worker_loop"
+_POOL_WORKERS = ("multiprocessing.pool.worker", "concurrent.futures.process._process_worker")
 #: The longest that a worker outlives SIGTERM, in case its sender waits for it.
 _OUTLIVE_SECONDS = 300.0
 _POLL_INTERVAL = 0.05
 
+#: The main functions of the workers to protect from now on.
+_worker_functions: set[str] = set()
 #: The ``Popen`` objects of this process's protected workers, by process ID.
 _protected: WeakValueDictionary[int, Any] = WeakValueDictionary()
 
 
 def protect_children() -> None:
     """Protect the workers of the loaders and pools that this process starts from now on."""
+    _worker_functions.update(_POOL_WORKERS)
+    _protect_loaders()
+
+
+def protect_early_workers() -> None:
+    """Protect the workers that a script starts before it creates its ``Checkpointer``."""
+    when_imported("torch.utils.data", lambda _: _protect_loaders())
+    # Terminating a protected pool skips its workers' own handlers for SIGTERM. A script that does
+    # not use our checkpoints must not lose those.
+    when_imported("hpc_dl.checkpoint", lambda _: protect_children())
+
+
+def _protect_loaders() -> None:
+    _worker_functions.add(_LOADER_WORKER)
     _protect_workers.install()
     _keep_handlers_in_loaders.install()
 
@@ -59,7 +73,7 @@ def _protect_workers(multiprocessing: Any) -> None:
         target: Any = getattr(process, "_target", None)
         name = f"{getattr(target, '__module__', '')}.{getattr(target, '__name__', '')}"
         method = getattr(process, "_start_method", None) or multiprocessing.get_start_method()
-        if name not in _WORKERS:
+        if name not in _worker_functions:
             if method == "forkserver":
                 process.hpc_dl_unblock = _Unblock()
             start(process)

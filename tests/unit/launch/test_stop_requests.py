@@ -210,6 +210,53 @@ assert [dict(vars(owner)) for owner in owners] == before
     subprocess.run([sys.executable, "-c", script], env=environment, timeout=TIMEOUT, check=True)
 
 
+def run_after_init(body: str) -> str:
+    """Run a script that has not imported `hpc_dl.checkpoint`, and return its output."""
+    script = "import multiprocessing, os, posix, signal, time\nfrom hpc_dl import world\n"
+    script += f"world.init_framework()\n{body}"
+    environment = os.environ | {"SLURM_JOB_ID": "7"}
+    command = [sys.executable, "-c", script]
+    return subprocess.check_output(command, env=environment, text=True, timeout=TIMEOUT)
+
+
+def test_init_protects_loaders_and_leaves_the_handlers_of_pools_working() -> None:
+    body = """
+from torch.utils.data import DataLoader
+batches = iter(DataLoader(range(20), num_workers=1))
+next(batches)
+posix.kill(multiprocessing.active_children()[0].pid, signal.SIGTERM)
+print(len(list(batches)), flush=True)
+
+def clean_up(*_):
+    print("cleaned up", flush=True)
+    os._exit(0)
+
+def work():
+    signal.signal(signal.SIGTERM, clean_up)
+    os.write(started, b".")
+    while True:
+        time.sleep(0.01)
+
+waiting, started = os.pipe()
+with multiprocessing.get_context("fork").Pool(1) as pool:
+    pool.apply_async(work)
+    os.read(waiting, 1)
+"""
+    assert run_after_init(body) == "19\ncleaned up\n"
+
+
+def test_init_protects_a_pool_that_precedes_the_checkpointer() -> None:
+    body = """
+from hpc_dl.checkpoint import Checkpointer
+from concurrent.futures import ProcessPoolExecutor
+with ProcessPoolExecutor(1, multiprocessing.get_context("fork")) as executor:
+    worker = executor.submit(os.getpid).result()
+    posix.kill(worker, signal.SIGTERM)
+    print(executor.submit(os.getpid).result() == worker)
+"""
+    assert run_after_init(body) == "True\n"
+
+
 def test_a_late_copy_of_slurms_signal_does_not_cut_the_save_short(tmp_path: Path) -> None:
     """torchrun passes on the SIGTERM that its ranks have received from Slurm already."""
     body = """
