@@ -112,8 +112,7 @@ def DistributedOptimizer(  # noqa: N802  (Horovod's name)
         num_groups: Horovod's deprecated name for ``groups``.
         groups: A number of buckets, or lists of parameters that share a bucket. With 1, all
             gradients are sent after backward. Pass that if ranks skip different layers while
-            backward has other collectives, or if a further loss through the same parameters begins
-            only after the tenth step.
+            backward has other collectives.
         sparse_as_dense: Convert sparse gradients to dense ones, which every optimizer accepts,
             instead of gathering their rows. ``SparseAdam`` always gets sparse gradients.
         process_set: The ranks to reduce across.
@@ -202,9 +201,12 @@ def DistributedOptimizer(  # noqa: N802  (Horovod's name)
         wrapped._sharded = sharded
     passes = backward_passes_per_step * count_microbatches(named)
     wrapped._synchronizer = GradientSynchronizer(wrapped, named, options, passes, sharded)
-    wrapped._synchronizer.start()
+    unwrapped = None
     if of_model is not None and len(of_model) > len(named):
-        wrapped._synchronizer.unwrapped = partial(_unwrapped, _unwrapped(of_model))
+        own = {id(p) for _, p in named}
+        others = _unwrapped((name, p) for name, p in of_model if id(p) not in own)
+        unwrapped = partial(_unwrapped, others)
+    wrapped._synchronizer.start(unwrapped)
     if sharded is not None:
         wrapped.serve_joined(wrapped._synchronizer)
     wrapped._share_momentum()
@@ -237,7 +239,7 @@ def _before_inner_step(reference: "weakref.ref[_Distributed]", *_: Any) -> None:
             )
         if synchronizer.has_gradients():
             optimizer._synchronize(in_step=True)
-        if synchronizer.synchronized:
+        if synchronizer.is_synchronized:
             synchronizer.after_optimizer_step()
 
 
@@ -273,6 +275,8 @@ class _Distributed(SharedParamGroups):
     """The methods that ``DistributedOptimizer`` adds to an optimizer or overrides."""
 
     _synchronizer: GradientSynchronizer
+    _states_differ = False
+    """Whether the ranks have loaded different optimizer states."""
     averages_residuals = True
     """Lets a ``Checkpointer`` pass only the mean of the residuals to ``load_rank_states``."""
 
@@ -289,23 +293,15 @@ class _Distributed(SharedParamGroups):
         Args:
             closure: Reevaluates the loss. The gradients are reduced after each call.
         """
-        synchronizer, own_step = self._synchronizer, keep_compiling(super().step)
+        synchronizer = self._synchronizer
+        own_step = keep_compiling(super().step)
         if synchronizer.combines:
             refuse_capture("DistributedOptimizer.step()")
         if closure is not None:
             synchronizer.claim_for_step(recomputes=True)
             closure = self._with_reduction(keep_compiling(closure))
-        elif synchronizer.waits_in_step or synchronizer.has_gradients():
-            if not synchronizer.synchronized or synchronizer.has_gradients():
-                self._synchronize(in_step=True)
-            elif not synchronizer.synchronized_for_clipping:
-                # The message begins like Horovod's, so that a script's filter applies to it.
-                warnings.warn(
-                    "optimizer.step() called without optimizer.skip_synchronize() context after "
-                    "optimizer.synchronize(), which has already reduced the gradients; write "
-                    "`with optimizer.skip_synchronize(): optimizer.step()`",
-                    stacklevel=2,
-                )
+        elif synchronizer.step_must_synchronize():
+            self._synchronize(in_step=True)
         result: LossT | None = synchronizer.take_step(lambda: own_step(closure))
         self._notify_schedules()
         synchronizer.after_optimizer_step()
@@ -336,39 +332,26 @@ class _Distributed(SharedParamGroups):
 
     def synchronize(self) -> None:
         """Finish reducing the gradients, so that they can be clipped or inspected."""
-        synchronizer = self._synchronizer
-        is_reduced = synchronizer.synchronized and not synchronizer.has_gradients()
-        # Sharded gradients cannot be reduced again, unless the model has cleared them. Nor does
-        # a script ask for a second reduction if it cannot know of the first.
-        is_final = is_reduced and (
-            synchronizer.sharded is not None or synchronizer.synchronized_for_clipping
-        )
-        if is_final and any(p.grad is not None for _, p in synchronizer.named):
-            return
-        self._synchronize(in_step=False)
+        if not self._synchronizer.ignores_synchronize():
+            self._synchronize(in_step=False)
 
-    def _synchronize(self, in_step: bool) -> None:
-        synchronizer = self._synchronizer
-        synchronizer.synchronize(in_step)
-        if synchronizer.states_differ:
-            process_set = synchronizer.options.process_set
+    def _synchronize(self, in_step: bool, unscales: bool = False) -> None:
+        self._synchronizer.synchronize(in_step, unscales)
+        if self._states_differ:
+            process_set = self._synchronizer.options.process_set
             super().load_state_dict(broadcast_state_dict(self, 0, process_set))
-            synchronizer.states_differ = False
-        synchronizer.synchronized, synchronizer.synchronized_for_clipping = True, False
+            self._states_differ = False
 
     @contextmanager
     def skip_synchronize(self) -> Iterator[None]:
         """Context manager in which ``step`` does not reduce again after ``synchronize``."""
-        self._synchronizer.waits_in_step = False
-        try:
+        with self._synchronizer.skip_synchronize():
             yield
-        finally:
-            self._synchronizer.waits_in_step = True
 
     def set_backward_passes_per_step(self, passes: int) -> None:
         """Change the number of backward passes that are accumulated in each step."""
         _check_passes(passes)
-        self._synchronizer.passes = passes * count_microbatches(self._synchronizer.named)
+        self._synchronizer.set_passes(passes)
 
     def zero_grad(self, *args: Any, **kwargs: Any) -> None:
         """Reset the gradients, and take over their reduction from any other optimizer.
@@ -501,7 +484,7 @@ class _Distributed(SharedParamGroups):
 
             differ = resumes_from_strategy(states)
         # Each shard of a sharded state is on one rank, so there is nothing to reconcile.
-        self._synchronizer.states_differ = differ and self._synchronizer.sharded is None
+        self._states_differ = differ and self._synchronizer.sharded is None
         op = self._synchronizer.options.op
         if len(states) != size:
             states = [self.select_rank_state(state) for state in states]

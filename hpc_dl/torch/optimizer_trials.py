@@ -23,7 +23,15 @@ from hpc_dl.torch.parameters import inner_optimizers
 from hpc_dl.torch.server_optimizer import ELEMENTWISE_OPTIMIZERS, Recipe
 
 #: The attributes that wrapping adds to an optimizer.
-_OURS = "_sharded", "_synchronizer", "_joined", "_forward", "_whole_state", "_zeroed"
+_OURS = (
+    "_sharded",
+    "_synchronizer",
+    "_joined",
+    "_forward",
+    "_whole_state",
+    "_zeroed",
+    "_states_differ",
+)
 #: The gradient scales of consecutive trial steps; the large one triggers any built-in clipping.
 _SCALES = 1e-2, 1e4, 1.0
 #: The trial skips ahead to these steps, and to every integer option, which may be a warm-up.

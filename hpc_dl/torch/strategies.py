@@ -303,7 +303,7 @@ class _StrategyOptimizer(SharedParamGroups):
 
     def _claim(self) -> None:
         for synchronizer in synchronizers_of(self._model.named):
-            synchronizer.suspend(self)
+            synchronizer.ownership().suspend(self)
 
     def _own_step(self) -> None:
         """Take a step of the wrapped optimizer."""

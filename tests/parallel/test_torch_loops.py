@@ -15,7 +15,6 @@ import hpc_dl.torch as hvd
 from hpc_dl.comm.base import warn_once
 from hpc_dl.compress import only
 from hpc_dl.errors import HpcDlError, MismatchError, UnsupportedError
-from hpc_dl.torch.sync.synchronizer import TRIAL_STEPS
 
 pytestmark = [
     pytest.mark.ranks(2),
@@ -220,21 +219,10 @@ def test_random_loops_are_right_or_refused_by_name(options, passes):
 
 
 def critics_alone(run):
-    """Return whether gradients were handed to their buckets before the step."""
     run.clear(run.b)
     for layer in run.b:
         run.loss(layer).backward()
-    has_begun = not run.is_control and run.optimizers[run.b]._synchronizer.reduction.has_begun
     run.step(run.b)
-    return has_begun
-
-
-def test_losses_that_share_no_parameter_are_sent_during_backward(device):
-    def loop(run):
-        overlaps = [critics_alone(run) for _ in range(TRIAL_STEPS + 2)]
-        assert run.is_control or all(overlaps[TRIAL_STEPS:])
-
-    assert_like_one_process(loop, device=device, iterations=1)
 
 
 @pytest.mark.parametrize("clear", ["optimizer", "model in place"])
@@ -247,16 +235,37 @@ def test_a_delayed_actor_may_pass_through_twin_critics(clear):
     assert_like_one_process(loop, clear, iterations=5)
 
 
-def test_an_actor_that_starts_late_needs_one_bucket():
-    def loop(run):
-        for _ in range(TRIAL_STEPS):
-            critics_alone(run)
-        twin_critics(run)
+def one_loss(run):
+    run.clear(run.b)
+    run.loss(run.b).backward()
+    run.step(run.b)
 
-    assert_like_one_process(loop, iterations=1, groups=1)
-    with pytest.raises(HpcDlError, match="groups=1"):
-        loop(run := Run(False))
-    run.optimizers[run.b]._synchronizer.abandon()
+
+def discarded_batch(run):
+    run.clear(run.b)
+    run.loss(run.b[1:]).backward()
+    critics_alone(run)
+
+
+def penalty(run):
+    """A further loss passes through all critics."""
+    run.clear(run.b)
+    for layers in (*run.b, run.b):
+        run.loss(layers).backward()
+    run.step(run.b)
+
+
+@pytest.mark.parametrize("warm_up", [critics_alone, one_loss])
+@pytest.mark.parametrize("later", [twin_critics, discarded_batch, penalty, partial(random_loop, 0)])
+def test_a_loop_may_start_in_any_step(warm_up, later, device):
+    def loop(start, run):
+        for _ in range(start):
+            warm_up(run)
+        for _ in range(3):
+            later(run)
+
+    for start, clear in [(2, "optimizer"), (12, "optimizer"), (12, "model in place")]:
+        assert_like_one_process(partial(loop, start), clear, device, iterations=1)
 
 
 @pytest.mark.parametrize("options", [{}, {"op": hvd.Sum}, {"backward_passes_per_step": 2}])
@@ -264,7 +273,7 @@ def test_an_actor_that_starts_late_needs_one_bucket():
 def test_a_scaler_sees_the_overflow_of_a_gradient_that_backward_left_local(options, synchronizes):
     def loop(run):
         scaler, optimizer = torch.amp.GradScaler("cpu"), run.optimizers[run.a]
-        for step in range(TRIAL_STEPS + 6):
+        for step in range(16):
             run.clear(run.a)
             for number, layer in enumerate(run.a):
                 overflows = number and step % 7 == 0 and (run.is_control or hvd.rank() == 1)

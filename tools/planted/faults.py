@@ -20,8 +20,8 @@ class Fault(NamedTuple):
 TRAINING_FAULTS = (
     Fault(
         "earlier optimizer reduces",
-        "hpc_dl/torch/sync/synchronizer.py",
-        "                other.suspend(self)\n",
+        "hpc_dl/torch/sync/ownership.py",
+        "                theirs.suspend(synchronizer)\n",
         "                pass\n",
         "parallel/test_torch_other_optimizers.py",
     ),

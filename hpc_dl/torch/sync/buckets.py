@@ -543,11 +543,6 @@ class BucketReduction(GradientReduction):
             reducer.ready(bucket, count=count)
 
     @property
-    def has_several_buckets(self) -> bool:
-        """Whether any bucket can be sent before all gradients are complete."""
-        return sum(len(reducer.layout.buckets) for reducer in self._reducers) > 1
-
-    @property
     def has_begun(self) -> bool:
         """Whether gradients of this step may be in flight."""
         return bool(self._moved)

@@ -66,9 +66,11 @@ class SampleWeights:
         """Whether ``count`` has been called, so that the ranks have weights."""
         return bool(self._own)
 
-    def begin_like(self, other: "SampleWeights") -> None:
-        """Copy the sample count of another optimizer."""
-        self._own = other._own
+    def copy(self) -> "SampleWeights":
+        """Return weights with the same sample count, for a copy of the optimizer."""
+        copied = SampleWeights(self._process_set)
+        copied._own = self._own
+        return copied
 
     def scale(self, parameters: Iterable[torch.Tensor], wait: bool) -> None:
         """Scale gradients that are about to be sent. Every rank must call it in each step.

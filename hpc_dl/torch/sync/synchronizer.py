@@ -14,44 +14,14 @@ them earlier is an error. A step with fewer passes than ``backward_passes_per_st
 in ``step()``; changing its local gradients first only warns, because scaling them is correct.
 In both cases a ``GradScaler`` finishes the reduction first, so all ranks see the same overflows.
 
-Between such passes, a bucket in flight can be neither added to nor discarded. Actor-critic loops do
-both, so the gradients are held back until ``TRIAL_STEPS`` steps have done neither.
+Such loops send nothing before ``step()``, because a bucket in flight can be neither added to nor
+discarded, and an actor-critic loop may begin to do both in any step. ZeRO and pipelines allow
+neither, so they keep sending during backward. With ``shard="gradients"`` and several passes per
+step, every call of ``backward()`` is reduced.
 
-With ``shard="gradients"`` and several passes per step, every call of ``backward()`` is reduced.
-
-Several optimizers may have the same parameters. The one that was wrapped or cleared last claims
-them, and suspends the others. Only optimizers that average in the same way, and have further
-parameters, stay active: they reduce one after the other, after backward.
-
-A ``GradientSynchronizer`` is in one of these states. ``_end_of_backward`` leads from "in backward"
-to one of the five below it, ``_repeat`` leads from "reduced" or "late" back to "in backward", and
-``begin_step`` returns to "idle".
-
-| State        | Marked by             | Meaning                                                  |
-|--------------|-----------------------|----------------------------------------------------------|
-| suspended    | ``_claimant()``       | Another optimizer owns the gradients; hooks do nothing.  |
-| idle         | none of the others    | No gradient has arrived in this step.                    |
-| in backward  | ``_callback_queued``  | Hooks count passes and hand complete gradients over.     |
-| accumulating | ``_accumulated``      | No gradient has had all its passes yet.                  |
-| deferred     | ``_unreduced``        | More may follow: ``_reduces_late`` is set, or this was a |
-|              |                       | nested backward pass, and some gradients are missing.    |
-| reduced      | ``_reduced``          | The gradients are final, and the script may clip them.   |
-| late         | ``_late``, as well as | A further ``backward()`` has added gradients, which are  |
-|              | the two marks above   | still local. If the script has replaced the reduced      |
-|              |                       | gradients, that call begins a new step instead.          |
-| pass reduced | ``_pass_reduced``     | ZeRO-2 has reduced one of several passes. Between the    |
-|              |                       | micro-batches of a pipeline's step, the mark stays off.  |
-
-``synchronize`` ends a step from any state. It calls ``_reduce`` unless ``_reduced`` or
-``_pass_reduced`` is set. Then, if ``_incomplete`` or ``_late`` is set and ``_reduces_late`` is not,
-``_reduce_late`` asks all ranks for late gradients and reduces them.
-
-``begin_step`` resets none of these flags:
-
-* ``_incomplete`` is the result of the last ``_reduce``: some rank may still add gradients.
-* ``_reduces_late`` is set for good, on all ranks, once any rank has had late gradients.
-* ``_has_repeated`` is set for good by ``_repeat``. The ranks must then call ``backward()`` equally
-  often, so every further pass repeats the reduction, and none is late.
+To follow a plain step, read ``_on_gradients``, ``_end_of_backward`` and ``finish_reduction``.
+``step.py`` has the state of a step and lists its phases. ``ownership.py`` decides between
+optimizers that have the same parameters.
 """
 
 import copy
@@ -59,10 +29,13 @@ import threading
 import time
 import warnings
 import weakref
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager
+from enum import Enum, auto
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
 import torch
+from torch.utils.hooks import RemovableHandle
 
 from hpc_dl.comm import Op
 from hpc_dl.comm.base import warn_once
@@ -85,17 +58,15 @@ from hpc_dl.torch.sync.buckets import BucketOptions, BucketReduction
 from hpc_dl.torch.sync.device_clock import DeviceClock
 from hpc_dl.torch.sync.patches import reduce_before_unscaling, split_compiled_graphs
 from hpc_dl.torch.sync.reduction import GradientObserver, GradientReduction, UnfusedReduction
-from hpc_dl.torch.sync.sample_weights import SampleWeights
+from hpc_dl.torch.sync.step import AFTER_REDUCTION, BEFORE_UPDATE, IN_BACKWARD, Phase, Step
 from hpc_dl.world import current
 
 if TYPE_CHECKING:
     from hpc_dl.torch.sync.adasum import AdasumReduction
+    from hpc_dl.torch.sync.ownership import Ownership
+    from hpc_dl.torch.sync.sample_weights import SampleWeights
     from hpc_dl.torch.zero.parameters import ShardedParameters
 
-#: Enough steps to see a loss that is not computed in each, such as that of TD3's actor.
-TRIAL_STEPS = 10
-
-_HOLD = "To send nothing before step(), pass groups=1 to DistributedOptimizer"
 _SHARED = (
     "Another optimizer has some of this one's parameters. If only that one trains now, delete this "
     "one, or freeze the parameters that it alone has"
@@ -193,8 +164,20 @@ class ReadyGradients(list[torch.Tensor]):
         self.batch = 1
 
 
+class _Loop(Enum):
+    """How the script calls ``backward()``, as the steps so far have shown to all ranks."""
+
+    PLAIN = auto()
+    """No pass has followed a reduction within a step."""
+    REPEATED_PASSES = auto()
+    """A step has been reduced twice. The ranks must then call ``backward()`` equally often, so
+    every further pass repeats the reduction, and none is late."""
+    SEPARATE_LOSSES = auto()
+    """A rank has had late gradients. No pass is known to be the last, so ``step()`` reduces."""
+
+
 class GradientSynchronizer:
-    """Reduces the gradients of a wrapped optimizer, and holds all state that wrapping adds."""
+    """Reduces the gradients of a wrapped optimizer."""
 
     def __init__(
         self,
@@ -213,104 +196,73 @@ class GradientSynchronizer:
             sharded: The sharding of these parameters, with ZeRO.
         """
         self._optimizer = weakref.ref(optimizer)
-        self.named, self.options, self.passes = named, options, passes
+        self.named = named
+        self.options = options
+        self.passes = passes
         self.sharded = sharded
-        self.waits_in_step = True
-        """Whether ``step`` reduces; False within ``skip_synchronize()``."""
-        self.synchronized = False
-        """Whether the script has called ``synchronize()`` in this step."""
-        self.synchronized_for_clipping = False
-        """Whether a pipeline or a scaler called ``synchronize()``, which the script cannot know."""
-        self.states_differ = False
-        """Whether the ranks have loaded different optimizer states."""
-        self._adasum: AdasumReduction | None = None
-        """Combines the ranks' updates, in which case gradients are not reduced."""
-        self._reduction: GradientReduction | None = None
-        """The reduction: bucketed, sharded, or unfused for a Horovod-style compressor."""
+        self._microbatches = count_microbatches(named)
         device = named[0][1].device if named else torch.device("cpu")
         self._device = None if device.type == "cpu" else device
-        self._device_clock = DeviceClock(device)
-        self._guard: ReplicaGuard | None = None
-        self._duplicate_work = DuplicateWorkCheck()
-        self.unwrapped: Callable[[], NamedParameters] = list
-        """Returns the model's parameters that no wrapped optimizer trains, for the guard."""
+
+        # Hooks.
+        self._hooks: list[RemovableHandle] = []
+        self._unhooked: list[torch.Tensor] = []
+        """Parameters that have been frozen so far."""
+        self._ready = ReadyGradients(self._on_gradients)
+        self._in_hook = threading.RLock()
+
+        # Where the script is.
+        self._step = Step(hooked=())
+        self._loop = _Loop.PLAIN
+        self._skips_synchronize = False
+        """Whether the script is within ``skip_synchronize()``."""
+        self.is_stepping = False
+        """Whether the wrapped optimizer's ``step`` is running. A closure runs passes within it."""
+        self._has_reduced = False
+        """Whether any backward pass has ended with a reduction."""
+
+        # The reduction, and the parts that only some scripts need.
+        self._reduction: GradientReduction | None = None
+        """The reduction: bucketed, sharded, or unfused for a Horovod-style compressor."""
         self._saved: Saved = {}
         """The compression state that ``start`` loads."""
-        self._hooks = list[Any]()
-        """The handles of the parameters' hooks."""
-        self._unhooked = list[torch.Tensor]()
-        """Parameters that have been frozen so far."""
-        self._passes_done: dict[torch.Tensor, int] = {}
-        """How many passes of this step have given each hooked parameter a gradient."""
-        self._completed = 0
-        """The number of gradients that have had all their passes."""
-        self._callback_queued = False
-        self._in_hook = threading.RLock()
-        self._ready = ReadyGradients(self._on_gradients)
-        self._reduced: tuple[torch.Tensor, torch.Tensor | None] | None = None
-        """A parameter and its reduced gradient; if that gradient is replaced, a new step has begun.
-        """
-        self._incomplete = False
-        """Whether backward may add gradients on any rank after the reduction."""
-        self._unreduced: list[tuple[torch.Tensor, torch.Tensor, int]] = []
-        """Gradients that the script can see before they are reduced, and their versions."""
-        self._accumulated: list[tuple[torch.Tensor, torch.Tensor, int]] = []
-        """Local gradients that still expect passes, and their versions after the last one."""
-        self._warned_of_short_step = False
+        self._adasum: AdasumReduction | None = None
+        """Combines the ranks' updates, in which case gradients are not reduced."""
+        self._samples: SampleWeights | None = None
+        self._ownership: Ownership | None = None
         self._open = None
         """With ZeRO, lets further backward passes add to gradients that are already sharded."""
         if sharded is not None:
             from hpc_dl.torch.zero.gradient import OpenGradients
 
             self._open = OpenGradients(self._on_further_pass)
-        self._pass_reduced = False
-        """Whether each pass is reduced, and none has started since the last reduction."""
-        self._microbatches = count_microbatches(named)
-        self._from_others: dict[torch.Tensor, torch.Tensor] = {}
-        """Reduced gradients of parameters for which this rank may compute more."""
-        self._late = set[torch.Tensor]()
-        """The parameters that have received their gradients after the reduction."""
-        self._set_aside: dict[torch.Tensor, torch.Tensor] = {}
-        """The local parts of those gradients, once they have been taken out of ``p.grad``."""
-        self._held: list[torch.Tensor] = []
-        """Parameters whose gradients ``_reduce`` hands over, even if they are frozen by then."""
-        self._has_repeated = False
-        """Whether any step has reduced its gradients more than once."""
-        self._reduces_late = False
-        """Whether a step takes several calls of ``backward()``, so that ``step`` reduces."""
-        self._revises_gradients = False
-        """Whether the script has ever added to or discarded gradients that were held back."""
-        self._overlaps_late = False
-        """Whether buckets are sent during backward even though ``_reduces_late`` is set."""
-        self._is_unscaling = False
-        """Whether a ``GradScaler`` is waiting for the reduction."""
-        self._samples = SampleWeights(options.process_set)
-        self.is_stepping = False
-        """Whether the wrapped optimizer's ``step`` is running."""
-        self._final: list[tuple[torch.Tensor, torch.Tensor, int]] = []
-        """Some or all of the gradients that backward has reduced, and their versions."""
+
+        # Checks and timing, which never change a gradient.
+        self._guard: ReplicaGuard | None = None
+        self._duplicate_work = DuplicateWorkCheck()
+        self._device_clock = DeviceClock(device)
         self._script_changes_gradients = False
-        """Whether the script has ever changed those before ``step``, as clipping does."""
-        self._has_reduced = False
+        """Whether the script has ever changed reduced gradients, as clipping does."""
         self._creates_graph = False
         """Whether the last backward pass had ``create_graph=True``."""
-        self._others = weakref.WeakSet[GradientSynchronizer]()
-        """The synchronizers that have some of the same parameters."""
-        self._claimant: Callable[[], object] = lambda: None
-        """Returns the synchronizer or optimizer that has suspended this one, while it exists."""
-        self._defers = False
-        """Whether no gradient is sent during backward, because another synchronizer reads it."""
+        self._warned_of_short_step = False
 
     # --- start, copy, grow --------------------------------------------------------------
 
-    def start(self) -> None:
-        """Compare the parameters across ranks, and hook them. Collective."""
+    def start(self, unwrapped: Callable[[], NamedParameters] | None = None) -> None:
+        """Compare the parameters across ranks, and hook them. Collective.
+
+        Args:
+            unwrapped: Returns the model's parameters that no wrapped optimizer trains, for the
+                replica guard.
+        """
         current().optimizers.add(self)
         self._make_reduction()
         self._find_others()
         process_set = self.options.process_set
         included = process_set.included()
-        group = self._group = process_set.group() if included else current().group
+        group = process_set.group() if included else current().group
+        self._group = group
         if self._reduction is not None:
             monitor_of(group)
             split_compiled_graphs(self._overlapped)
@@ -320,7 +272,7 @@ class GradientSynchronizer:
             enabled=self.options.guard and included,
             none_joined=group.none_joined,
             count=group.counter("steps"),
-            unwrapped=lambda: _on_host(self.unwrapped()),
+            unwrapped=lambda: _on_host(unwrapped() if unwrapped else []),
         )
         if self._saved:
             self.load_compression_state(self._saved)
@@ -340,11 +292,13 @@ class GradientSynchronizer:
             self.sharded.weights.wait()
 
     def _make_reduction(self) -> None:
-        options, process_set = self.options, self.options.process_set
+        options = self.options
+        process_set = options.process_set
         alone = stays_alone(current().comm)
         if not process_set.included() or (alone and not options.takes_momentum):
             return
-        group, optimizer = process_set.group(), self._optimizer()
+        group = process_set.group()
+        optimizer = self._optimizer()
         assert optimizer is not None
         if options.op is Op.ADASUM:
             from hpc_dl.torch.sync import adasum
@@ -363,7 +317,7 @@ class GradientSynchronizer:
             self._reduction = UnfusedReduction(
                 self.named, group, options.op, options.compression, options.sparse_as_dense
             )
-        self._unhooked = [p for _, p in self.named if p not in self._passes_done]
+        self._unhooked = [p for _, p in self.named if p not in self._step.passes]
         self._hook_parameters()
 
     @property
@@ -403,7 +357,7 @@ class GradientSynchronizer:
         """
         if self._reduction is None or self._device is None or self.passes > 1 or not self._hooks:
             return None
-        return self._reduction.observers if self._claimant() is None else None
+        return self._reduction.observers if self._claimant is None else None
 
     def copy_for(
         self, optimizer: torch.optim.Optimizer, memo: dict[int, Any]
@@ -416,9 +370,12 @@ class GradientSynchronizer:
         options = self.options._replace(groups=copy.deepcopy(self.options.groups, memo))
         named = copy.deepcopy(self.named, memo)
         copied = GradientSynchronizer(optimizer, named, options, self.passes)
-        copied.waits_in_step, copied.synchronized = self.waits_in_step, self.synchronized
-        copied._samples.begin_like(self._samples)
-        copied.states_differ, copied._saved = self.states_differ, self.compression_state()
+        copied._skips_synchronize = self._skips_synchronize
+        copied._saved = self.compression_state()
+        if self.is_synchronized:
+            copied._step.mark_synchronized()
+        if self._samples is not None:
+            copied._samples = self._samples.copy()
         return copied
 
     def add_parameters(self, named: NamedParameters) -> None:
@@ -441,113 +398,66 @@ class GradientSynchronizer:
         self.load_compression_state({})
         while self._hooks:
             self._hooks.pop().remove()
-        self._passes_done = {}
+        self._step = Step(hooked=())
         self.named = [(name, p) for name, p in self.named if p not in removed]
         self.add_parameters([])
 
     # --- several optimizers for the same parameters -------------------------------------
 
+    def ownership(self) -> "Ownership":
+        """Return the claim to shared parameters, which is created when it is first needed."""
+        if self._ownership is None:
+            from hpc_dl.torch.sync.ownership import Ownership
+
+            self._ownership = Ownership(self)
+        return self._ownership
+
     def _find_others(self) -> None:
         """Find the synchronizers that have some of these parameters, and claim them."""
-        for other in self._others:
-            other._others.discard(self)
-        self._others = weakref.WeakSet(x for x in synchronizers_of(self.named) if x is not self)
-        for other in self._others:
-            other._others.add(self)
-        self._claim()
+        others = [x for x in synchronizers_of(self.named) if x is not self]
+        if others or self._ownership is not None:
+            self.ownership().share_with(others)
 
-    def _claim(self) -> None:
-        """Become the synchronizer that reduces the next gradients of these parameters."""
-        self._claimant, self._defers = lambda: None, False
-        own = {id(p) for _, p in self.named} if self._others else set()
-        for other in self._others:
-            has_more = any(p.requires_grad and id(p) not in own for _, p in other.named)
-            if not has_more or not self._averages_like(other):
-                other.suspend(self)
-            elif other._claimant() in (None, self):
-                self._defers = other._defers = True
+    @property
+    def _claimant(self) -> object | None:
+        return None if self._ownership is None else self._ownership.claimant
 
-    def _averages_like(self, other: object) -> bool:
-        """Return whether either synchronizer may reduce gradients again after the other."""
-        if not isinstance(other, GradientSynchronizer) or self.passes != other.passes:
-            return False
-        mine, theirs = self.options, other.options
-        return (
-            self.sharded is other.sharded is None
-            and mine.op is theirs.op is Op.AVERAGE
-            and mine.process_set is theirs.process_set
-            and mine.compression == theirs.compression
-            and self._samples.are_counted == other._samples.are_counted
-        )
-
-    def suspend(self, claimant: object) -> None:
-        """Leave the gradients to another optimizer, until this one is used again.
-
-        Raises:
-            HpcDlError: A reduction is in progress.
-        """
-        if self._claimant() is None and self._reduction is not None:
-            self._prepare_discard(self._reduction)
-            self.begin_step()
-            self.wait_for_weights()
-            for _, p in self.named if self.sharded is not None else ():
-                if p.grad is not None and _is_sharded(p.grad):
-                    p.grad = None  # Autograd cannot accumulate into it.
-        self._claimant, self.synchronized = weakref.ref(claimant), False
-
-    def claim_for_step(self, recomputes: bool = False) -> None:
-        """Claim the parameters for a step, if another optimizer has suspended this one.
-
-        Args:
-            recomputes: Whether the step has a closure, which may compute the gradients.
-
-        Raises:
-            HpcDlError: The other optimizer has reduced the gradients in a different way.
-        """
-        if (claimant := self._claimant()) is None:
-            return
-        is_used = isinstance(claimant, GradientSynchronizer) and claimant.has_gradients()
-        if self.combines and (is_used or not recomputes) and not self._averages_like(claimant):
-            raise HpcDlError(
-                "these gradients were computed for another optimizer, which has some of the same "
-                "parameters, and is sharded or reduces with other options. Gradients belong to the "
-                "optimizer that was wrapped or cleared last, so call zero_grad() of this optimizer "
-                "before backward(), and give each optimizer its own backward pass"
-            )
-        is_same = self.combines and self._averages_like(claimant)
-        if is_same and isinstance(claimant, GradientSynchronizer) and claimant._claimant() is None:
-            claimant.synchronize()  # It may have late gradients.
-        self._claim()
+    @property
+    def _takes_turns(self) -> bool:
+        return self._ownership is not None and self._ownership.takes_turns
 
     # --- during backward ----------------------------------------------------------------
 
     def _hook_parameters(self) -> None:
         """Hook the parameters that have started to require gradients."""
+        if not self._unhooked:
+            return
         thawed = [p for p in self._unhooked if p.requires_grad]
         if thawed:
             for p in thawed:
                 self._hooks.append(p.register_post_accumulate_grad_hook(self._ready.add))
-            self._passes_done.update(dict.fromkeys(thawed, 0))
+            self._step.passes.update(dict.fromkeys(thawed, 0))
             self._unhooked = [p for p in self._unhooked if not p.requires_grad]
 
     def _on_gradients(self) -> None:
         """Handle a batch of gradients during backward, and queue the final callback."""
         # The optimizer may have been replaced, and not been collected yet.
-        if self._optimizer() is None or self._claimant() is not None:
+        if self._optimizer() is None or self._claimant is not None:
             self._ready.reset()
             if self._optimizer() is None:
                 _watch_for_unwrapped_optimizers()
             return
         with self._in_hook:  # Autograd has a thread for the CPU and one for each device.
-            if not self._callback_queued:
+            if self._step.phase not in IN_BACKWARD:
                 self._refuse_capture()
                 self._creates_graph = torch.is_grad_enabled()
+                if self._step.phase not in AFTER_REDUCTION:
+                    self._step.mark_unreduced()  # This holds even if counting raises.
             if self._open is not None:
                 self._open.close()
-            self._pass_reduced, self._accumulated = False, []
-            self._count_passes(in_hook=True)
-            if not self._callback_queued:
-                self._callback_queued = True
+            self._count_passes(in_hook=True)  # This may begin a new step.
+            if self._step.phase not in IN_BACKWARD:
+                self._step.begin_pass()
                 at_end_of_backward(self._end_of_backward)
 
     def _refuse_capture(self) -> None:
@@ -559,7 +469,7 @@ class GradientSynchronizer:
 
     def _on_further_pass(self, kept: Collection[torch.Tensor]) -> None:
         """Discard the sharded gradients that the script has set to None since the last pass."""
-        if self._pass_reduced and self._reduction is not None:
+        if self._step.phase is Phase.PASS_REDUCED and self._reduction is not None:
             if kept:
                 self._reduction.keep_only(kept)
             else:
@@ -573,37 +483,56 @@ class GradientSynchronizer:
                 further hooks, which may change the gradient, that parameter waits for the next
                 call.
         """
-        parameters, complete = self._ready.take(), []
-        late = self._reduced is not None and self._follow_reduction(parameters)
+        assert self._reduction is not None
+        parameters = self._ready.take()
+        if self._step.phase in AFTER_REDUCTION:
+            self._follow_reduction(parameters)
         # The queue is empty if another device's thread has taken them.
         if in_hook and parameters and len(parameters[-1]._post_accumulate_grad_hooks) > 1:
             self._ready.append(parameters.pop())
-        counts, each_pass = self._passes_done, self._reduces_each_pass
+
+        step = self._step
+        are_late = step.phase in AFTER_REDUCTION
+        each_pass = self._reduces_each_pass
+        counts = step.passes
+        complete = []
         for p in parameters:
-            count = counts[p] = counts[p] + 1
+            count = counts[p] + 1
+            counts[p] = count
             if count > self.passes:
                 if not self._holds_gradients:
                     self._refuse_overlapping_pass(p)
-                counts[p], self._revises_gradients = self.passes, True
-            elif late:
-                self._late.add(p)
+                counts[p] = self.passes
+            elif are_late:
+                step.late.parameters.add(p)
                 if self.sharded is not None:
-                    self._set_late_aside([p])
+                    step.late.set_aside(p)
             elif count == self.passes or each_pass:
                 complete.append(p)
-        if complete:
-            self._completed += len(complete)
+        step.completed += len(complete)
+
         if self._holds_gradients:
-            self._held += complete
-        elif complete and not self._defers:
-            self._samples.scale(complete, wait=self.sharded is not None)
-            self._reduction.complete(complete)  # type: ignore[union-attr]
-        self._ready.batch = self._reduction.next_batch  # type: ignore[union-attr]
+            step.held += complete
+        elif complete and not self._takes_turns:
+            if self._samples is not None:
+                self._samples.scale(complete, wait=self.sharded is not None)
+            self._reduction.complete(complete)
+        self._ready.batch = self._reduction.next_batch
+
+    @property
+    def _reduces_each_pass(self) -> bool:
+        """Whether every pass is reduced, because this rank keeps only its own gradient shards."""
+        return self.sharded is not None and self.sharded.shards_gradients and self.passes > 1
+
+    @property
+    def _reduces_in_step(self) -> bool:
+        """Whether backward returns without finishing the reduction."""
+        return self._loop is _Loop.SEPARATE_LOSSES and not self._reduces_each_pass
 
     @property
     def _holds_gradients(self) -> bool:
         """Whether nothing is sent before ``step``, so that any pass may add to any gradient."""
-        return self._reduces_late and not self._overlaps_late and self._is_replicated
+        return self._loop is _Loop.SEPARATE_LOSSES and self._is_replicated
 
     @property
     def _is_replicated(self) -> bool:
@@ -613,13 +542,8 @@ class GradientSynchronizer:
     def _refuse_overlapping_pass(self, p: torch.Tensor) -> NoReturn:
         if (obstacle := self._obstacle()) is not None:
             self._refuse_repeat(obstacle)
-        if self._overlaps_late:
-            raise HpcDlError(
-                f"backward() has added to the gradient of {self._name(p)!r} while it was being "
-                f"reduced, which the first {TRIAL_STEPS} steps did not do. {_HOLD}"
-            )
         raise HpcDlError(
-            f"the gradient of {self._name(p)!r} was computed {self._passes_done[p]} times, the "
+            f"the gradient of {self._name(p)!r} was computed {self._step.passes[p]} times, the "
             "last time while it was being reduced. If activation checkpointing has done this, pass "
             "use_reentrant=False to it. If an error has ended the previous backward(), call "
             "optimizer.synchronize() on all ranks before the next one"
@@ -628,38 +552,51 @@ class GradientSynchronizer:
     def _name(self, p: torch.Tensor) -> str:
         return next(name for name, other in self.named if other is p)
 
+    # --- at the end of backward ---------------------------------------------------------
+
     def _end_of_backward(self) -> None:
-        """Reduce the gradients, unless ``step`` will do it."""
-        if not self._callback_queued:  # A pass in which a new step began has queued it twice.
+        """Reduce the gradients, unless a further pass or ``step`` will do it."""
+        if self._step.phase not in IN_BACKWARD:  # A pass that began a new step queued this twice.
             return
-        self._callback_queued = False
+        self._step.end_pass()
         if self._ready:
             self._count_passes()
         self._ready.batch = 1
-        counts, each_pass = self._passes_done, self._reduces_each_pass
-        lacks_passes = not self._completed and not self._late
-        stays_local = lacks_passes or self._holds_gradients
-        if (stays_local or self._late) and self._device is not None and compiler_uses_graphs():
-            # Autograd has adopted outputs of a graph, which its next replay overwrites.
-            for p in counts if stays_local else self._late:
-                if counts[p] == 1 and p.grad is not None:
-                    p.grad = p.grad.clone()
-        if lacks_passes:
-            self._watch_scalers()
-            self._accumulated = _with_versions([p for p, count in counts.items() if count])
-            return
+
+        step = self._step
         # Reentrant checkpoints call backward() within backward().
-        nested = torch._C._current_autograd_node() is not None
-        passes = max(counts.values()) if each_pass else self.passes
-        more = nested and any(n < passes and p.requires_grad for p, n in counts.items())
-        if (self._reduces_late and not each_pass) or self._late or more:
-            complete = [p for p, count in counts.items() if count == self.passes]
-            if self._reduction is not None and not nested:
+        is_nested = torch._C._current_autograd_node() is not None
+        if not step.completed and not step.late.parameters:
+            self._keep_local(step.passes)
+            step.accumulate()
+        elif self._reduces_in_step or step.late.parameters or (is_nested and self._lacks_passes()):
+            self._keep_local(step.passes if self._holds_gradients else step.late.parameters)
+            complete = [p for p, count in step.passes.items() if count == self.passes]
+            if self._reduction is not None and not is_nested:
                 self._reduction.show_pending(complete)
-            self._unreduced = _with_versions(complete)
-            self._watch_scalers()
-            return
-        self._unreduced.clear()
+            step.watch_local(complete)
+        else:
+            self._reduce_in_backward()
+
+    def _lacks_passes(self) -> bool:
+        """Return whether the next reduction still expects the gradient of some parameter."""
+        counts = self._step.passes
+        needed = max(counts.values()) if self._reduces_each_pass else self.passes
+        return any(count < needed and p.requires_grad for p, count in counts.items())
+
+    def _keep_local(self, parameters: Collection[torch.Tensor]) -> None:
+        """Protect unreduced gradients from scalers and CUDA graphs once backward has returned."""
+        self._watch_scalers()
+        if parameters and self._device is not None and compiler_uses_graphs():
+            # Autograd has adopted outputs of a graph, which its next replay overwrites.
+            for p in parameters:
+                if self._step.passes[p] == 1 and p.grad is not None:
+                    p.grad = p.grad.clone()
+
+    def _reduce_in_backward(self) -> None:
+        """Reduce the gradients, and prepare for what the script does with them. Collective."""
+        step = self._step
+        step.forget_local()
         try:
             self._reduce()
         except MismatchError as error:
@@ -667,112 +604,112 @@ class GradientSynchronizer:
             raise
         if self._creates_graph:
             warn_once(self._group.comm.rank, _LOST_GRAPH)
-        self._watch_final()
-        if not each_pass:
-            first = next(p for p, count in counts.items() if count == self.passes)
-            self._reduced = first, first.grad
+        step.watch_reduced(self._parameters_to_watch())
+        self._has_reduced = True
+        if not self._reduces_each_pass:
+            step.mark_reduced(next(p for p, count in step.passes.items() if count == self.passes))
             return
-        self._completed = 0
-        if passes % self._microbatches:
+
+        step.completed = 0
+        if max(step.passes.values()) % self._microbatches:
             # Within a pipeline step, some schedules add to `p.grad` without running any hook.
-            for p in counts:
+            for p in step.passes:
                 p.grad = None
         else:
             assert self._open is not None
-            self._pass_reduced = True
-            self._open.open(counts)
+            step.mark_pass_reduced()
+            self._open.open(step.passes)
+
+    def _parameters_to_watch(self) -> list[torch.Tensor]:
+        """Return the parameters that reveal whether the script changes the reduced gradients."""
+        if self._takes_turns:  # Another synchronizer would be taken for the script.
+            return []
+        needs_all = (
+            self._step.late.are_possible
+            or not self._has_reduced
+            or (self.sharded is None and self._obstacle() is not None)
+        )
+        watched = []
+        for p, count in self._step.passes.items():
+            if count:
+                watched.append(p)
+                if not needs_all:  # In a usual step, one is enough.
+                    break
+        return watched
 
     @torch.no_grad()
     def _reduce(self) -> None:
         """Reduce all gradients. Collective: every rank must call it."""
+        assert self._reduction is not None
         self._hook_parameters()
+        step = self._step
         incomplete: list[torch.Tensor] = []
-        if self._completed < len(self._passes_done) and not self._reduces_each_pass:
-            incomplete = [p for p in self._passes_done if self._needs_passes(p)]
+        if step.completed < len(step.passes) and not self._reduces_each_pass:
+            lacking = [p for p, count in step.passes.items() if count < self.passes]
+            incomplete = [p for p in lacking if p.requires_grad]
             if self.passes > 1 and self._is_replicated:
                 # A parameter that was frozen between two passes keeps the gradient of the first.
-                begun = [p for p, count in self._passes_done.items() if 0 < count < self.passes]
-                frozen = [p for p in begun if not p.requires_grad]
-                self._held = list(dict.fromkeys(self._held + frozen))
-        assert self._reduction is not None
-        self._samples.scale(self._passes_done, wait=self.sharded is not None)
-        if self._held:
-            held, self._held = self._held, []
-            self._reduction.complete([p for p in held if p.grad is not None])
+                frozen = [p for p in lacking if not p.requires_grad and step.passes[p]]
+                step.held = list(dict.fromkeys(step.held + frozen))
+        if self._samples is not None:
+            self._samples.scale(step.passes, wait=self.sharded is not None)
+        if step.held:
+            held = [p for p in step.held if p.grad is not None]
+            step.held = []
+            self._reduction.complete(held)
+
         begin = time.perf_counter()
         self._device_clock.end_backward(clock.since_last_step())
-        self._incomplete = self._reduction.reduce(self._passes_done.keys(), bool(incomplete))
-        if self._incomplete:
+        step.late.are_possible = self._reduction.reduce(step.passes.keys(), bool(incomplete))
+        if step.late.are_possible:
             self._watch_scalers()
-        self._samples.correct(self._passes_done)
+        if self._samples is not None:
+            self._samples.correct(step.passes)
         self._device_clock.end_reduction()
         end_step(self._group, begin, self._device)
         if self._reduction.is_repeated and self._group.first_present is not None:
             # They have contributed zeros in place of the earlier result.
             self._refuse_repeat("ranks that have called join()")
+
         for p in incomplete:
             if p.grad is not None and not _is_sharded(p.grad):
-                self._from_others[p], p.grad = p.grad, p.grad.clone()
+                step.late.expect(p)
         if self.sharded is not None and self.sharded.has_whole_gradients:
             self.sharded.set_gradients({p: p.grad for p in incomplete})  # Scripts clip these.
         elif self._open is not None:
             self._open.open(incomplete)
 
-    @property
-    def _reduces_each_pass(self) -> bool:
-        """Whether every pass is reduced, because this rank keeps only its own gradient shards."""
-        return self.sharded is not None and self.sharded.shards_gradients and self.passes > 1
-
-    def _needs_passes(self, p: torch.Tensor) -> bool:
-        """Return whether a hooked parameter needs further backward passes in this step."""
-        return self._passes_done[p] < self.passes and p.requires_grad
-
     # --- gradients after the reduction --------------------------------------------------
 
-    def _watch_final(self) -> None:
-        """Note the versions of the reduced gradients, to see whether the script changes them."""
-        watched = [p for p, count in self._passes_done.items() if count]
-        needs_all = self._incomplete or (self.sharded is None and self._obstacle() is not None)
-        if self._has_reduced and not needs_all:
-            del watched[1:]  # In a usual step, one is enough.
-        # Another synchronizer would be taken for the script.
-        self._final, self._has_reduced = [] if self._defers else _with_versions(watched), True
+    def _follow_reduction(self, parameters: list[torch.Tensor]) -> None:
+        """Begin a new step for these gradients, or repeat the reduction, unless they are late."""
+        assert self._reduction is not None
+        step = self._step
+        obstacle = self._obstacle()
+        if step.is_dropped():
+            keeps_some = step.keeps_any_reduced()
+            self._replace_dropped_step()
+            self._step.mark_unreduced()
+            if keeps_some and obstacle is not None and self.sharded is None:
+                self._refuse_repeat(obstacle)
+            return
+        adds_to_complete = any(step.passes[p] >= self.passes for p in parameters)
+        if adds_to_complete or self._loop is _Loop.REPEATED_PASSES:
+            if obstacle is not None:
+                self._refuse_repeat(obstacle)
+            self._loop = _Loop.REPEATED_PASSES
+            self._reduction.is_repeated = True
+            step.repeat(self.passes)
+            _watch_for_unwrapped_optimizers()
 
-    def _is_same_step(self, p: torch.Tensor, grad: torch.Tensor | None) -> bool:
-        """Return whether the gradients are still those that were reduced; if not, start a new step.
-
-        A script may drop a step by calling the model's ``zero_grad()``, and so may a
-        ``GradScaler``.
-        """
-        if p.grad is grad:
-            return True
+    def _replace_dropped_step(self) -> None:
         self._warn_of_discarded()
         self.begin_step()
         _watch_for_unwrapped_optimizers()
-        return False
 
     def _warn_of_discarded(self) -> None:
-        if self._reduced is not None and self.buckets is not None:
+        if self._step.phase in AFTER_REDUCTION and self.buckets is not None:
             self.buckets.warn_of_discarded()
-
-    def _follow_reduction(self, parameters: list[torch.Tensor]) -> bool:
-        """Prepare for gradients that arrive after the reduction; return whether they are late.
-
-        Otherwise they begin a new step, or a repetition of the reduction.
-        """
-        assert self._reduced is not None
-        keeps_some = any(p.grad is grad for p, grad, _ in self._final)
-        obstacle = self._obstacle()
-        if not self._is_same_step(*self._reduced):
-            if keeps_some and obstacle is not None and self.sharded is None:
-                self._refuse_repeat(obstacle)
-            return False
-        if not self._has_repeated and all(self._passes_done[p] < self.passes for p in parameters):
-            return True
-        if obstacle is not None:
-            self._refuse_repeat(obstacle)
-        self._repeat()
-        return False
 
     def _obstacle(self) -> str | None:
         """Return the option with which reduced gradients cannot be reduced again, if any."""
@@ -782,35 +719,18 @@ class GradientSynchronizer:
             return "a pipeline"
         if self.options.op is not Op.AVERAGE:
             return f"op={self.options.op.name.title()}"
-        return None if self.buckets is None else self.buckets.unrepeatable_compression()
-
-    def _repeat(self) -> None:
-        """Make the pass that has begun the last one of the step, so that it is reduced too."""
-        assert self._reduction is not None
-        self._has_repeated = self._reduction.is_repeated = True
-        self._passes_done = dict.fromkeys(self._passes_done, self.passes - 1)
-        self._held = [p for p in self._passes_done if not p.requires_grad]
-        self._forget_reduction()
-        _watch_for_unwrapped_optimizers()
+        buckets = self.buckets
+        return None if buckets is None else buckets.unrepeatable_compression()
 
     def _refuse_repeat(self, obstacle: str) -> NoReturn:
-        self._reduced = None  # If the script continues, step() makes the replicas equal again.
+        self._step.mark_unreduced()  # If the script continues, step() makes the replicas equal.
         raise UnsupportedError(
             "backward() has added to gradients that were already reduced, which is not supported "
             f"with {obstacle}. To accumulate gradients, set backward_passes_per_step, which is "
             f"{self.passes // self._microbatches}, to the number of passes. To discard them, call "
             "zero_grad() of this optimizer before backward(). "
-            f"{_SHARED if self._defers else _INPUT_GRADIENTS}"
+            f"{_SHARED if self._takes_turns else _INPUT_GRADIENTS}"
         )
-
-    def _set_late_aside(self, parameters: Iterable[torch.Tensor]) -> None:
-        """Take what backward added after the reduction out of ``p.grad``, to reduce only that."""
-        for p in parameters:
-            if p.grad is not None:
-                reduced = self._from_others.get(p)
-                new = p.grad.detach() if reduced is None else p.grad.detach() - reduced
-                self._set_aside[p] = self._set_aside[p] + new if p in self._set_aside else new
-                p.grad = None if reduced is None else reduced.clone()
 
     def _reduce_late(self, reduction: GradientReduction, changed: bool, missed: bool) -> None:
         """Reduce the late gradients of all ranks. Collective: every rank must call it.
@@ -819,8 +739,9 @@ class GradientSynchronizer:
             changed: Whether the script has changed this rank's reduced gradients.
             missed: Whether it has had no chance to, because ``step`` has reduced them.
         """
+        late = self._step.late
         try:
-            flags = reduction.any_rank([bool(self._late), changed, missed])
+            flags = reduction.any_rank([bool(late.parameters), changed, missed])
         except MismatchError as error:
             # On a device, the other ranks do not look for this unless the first step had it.
             error.add_note(
@@ -829,16 +750,19 @@ class GradientSynchronizer:
                 "often on all ranks"
             )
             raise
-        self._reduces_late, any_changed, any_missed = flags
+        any_late, any_changed, any_missed = flags
+        if any_late:
+            self._loop = _Loop.SEPARATE_LOSSES
         if any_changed and any_missed:
             self._refuse_uneven_changes()
-        if not self._reduces_late:  # The usual case: a parameter is unused.
+        if not any_late:  # The usual case: a parameter is unused.
             return
         reduction.stop_tracking_passes()
         if self.sharded is None:
-            self._set_late_aside(self._late)
-        late = {p: self._samples.scaled(gradient) for p, gradient in self._set_aside.items()}
-        reduction.add(reduction.combine({p: late.get(p) for _, p in self.named}))
+            for p in late.parameters:
+                late.set_aside(p)
+        local = {p: self.weighted(gradient) for p, gradient in late.local.items()}
+        reduction.add(reduction.combine({p: local.get(p) for _, p in self.named}))
 
     def _refuse_uneven_changes(self) -> NoReturn:
         self.begin_step()
@@ -851,6 +775,10 @@ class GradientSynchronizer:
 
     # --- in the methods of the optimizer ------------------------------------------------
 
+    def set_passes(self, passes: int) -> None:
+        """Set ``backward_passes_per_step``; a pipeline runs that many for each micro-batch."""
+        self.passes = passes * count_microbatches(self.named)
+
     def count_samples(self, number: float) -> None:
         """Weight the gradients of this and later steps by each rank's number of samples.
 
@@ -862,66 +790,125 @@ class GradientSynchronizer:
                 f"count_samples({number:g}) with op={self.options.op.value}: only an average has "
                 "weights; use op=Average, or remove the call"
             )
-        is_late = self._reduced is not None and self._is_same_step(*self._reduced)
-        has_passes = not self._reduces_each_pass and any(self._passes_done.values())
-        self._samples.count(number, is_late, has_passes)
+        if self._step.phase in AFTER_REDUCTION and self._step.is_dropped():
+            self._replace_dropped_step()
+        if self._samples is None:
+            from hpc_dl.torch.sync.sample_weights import SampleWeights
 
-    def weighted(self, loss: torch.Tensor) -> torch.Tensor:
-        """Return this rank's loss with the weight that its reduced gradients have had."""
-        return self._samples.scaled(loss)
+            self._samples = SampleWeights(self.options.process_set)
+        has_passes = not self._reduces_each_pass and any(self._step.passes.values())
+        self._samples.count(number, self._step.phase in AFTER_REDUCTION, has_passes)
 
-    def synchronize(self, in_step: bool = False) -> None:
-        """Reduce any remaining gradients, for the optimizer's ``synchronize()`` and ``step()``.
+    @property
+    def counts_samples(self) -> bool:
+        """Whether ``count_samples`` has given the ranks weights."""
+        return self._samples is not None and self._samples.are_counted
+
+    def weighted(self, local: torch.Tensor) -> torch.Tensor:
+        """Return a loss or a late gradient with this rank's weight in the last reduction."""
+        return local if self._samples is None else self._samples.scaled(local)
+
+    @property
+    def is_synchronized(self) -> bool:
+        """Whether the gradients are final, and only the update remains."""
+        return self._step.phase in BEFORE_UPDATE
+
+    @contextmanager
+    def skip_synchronize(self) -> Iterator[None]:
+        """Context manager in which ``step`` reduces only if backward has left it gradients."""
+        self._skips_synchronize = True
+        try:
+            yield
+        finally:
+            self._skips_synchronize = False
+
+    def step_must_synchronize(self) -> bool:
+        """Return whether ``step`` has to reduce, and warn if the script has done so unannounced."""
+        if self._skips_synchronize:
+            return self.has_gradients()
+        if self._step.phase is Phase.SYNCHRONIZED:
+            # The message begins like Horovod's, so that a script's filter applies to it.
+            warnings.warn(
+                "optimizer.step() called without optimizer.skip_synchronize() context after "
+                "optimizer.synchronize(), which has already reduced the gradients; write "
+                "`with optimizer.skip_synchronize(): optimizer.step()`",
+                stacklevel=3,
+            )
+        return self._step.phase not in BEFORE_UPDATE
+
+    def ignores_synchronize(self) -> bool:
+        """Return whether a call of ``synchronize()`` by the script must not reduce again."""
+        if not self.is_synchronized or all(p.grad is None for _, p in self.named):
+            return False
+        # Sharded gradients cannot be reduced again. Nor does a script ask for a second reduction
+        # if it cannot know of the first.
+        return self.sharded is not None or self._step.phase is Phase.AUTO_SYNCHRONIZED
+
+    def claim_for_step(self, recomputes: bool = False) -> None:
+        """Take the parameters back from another optimizer; see ``Ownership.claim_for_step``."""
+        if self._ownership is not None:
+            self._ownership.claim_for_step(recomputes)
+
+    def synchronize(self, in_step: bool = False, unscales: bool = False) -> None:
+        """Make the gradients final for this optimizer's update; see ``finish_reduction``."""
+        self.finish_reduction(in_step, unscales)
+        self._step.mark_synchronized()
+
+    def finish_reduction(self, in_step: bool = False, unscales: bool = False) -> None:
+        """Reduce whatever backward has left local, in any phase. Collective.
 
         Args:
             in_step: Whether the update follows at once, so the script cannot change the results.
+            unscales: Whether a ``GradScaler`` is about to change them.
 
         Raises:
             HpcDlError: The script has changed the reduced gradients on only some ranks.
         """
-        reduction, was_suspended = self.reduction, self._claimant() is not None
-        self.claim_for_step()
-        if reduction is not None:
-            if self._ready:  # An exception has ended backward().
-                self._count_passes()
-            self._check_unreduced()
-            self._warn_of_local_changes()
-            changed = not self._late and any(
-                p.grad is not grad or grad._version != version for p, grad, version in self._final
-            )
-            self._script_changes_gradients |= changed
-            missed = False
-            if self._reduced is None and not self._pass_reduced:
-                self._reduce()
-                missed = in_step and not was_suspended
-            if (self._incomplete or self._late) and not self._reduces_late:
-                self._reduce_late(reduction, changed or self._is_unscaling, missed)
-            elif missed and self._script_changes_gradients and self._has_only_others_gradients():
-                # On a device, the other ranks do not wait to learn that this one is incomplete.
-                self._refuse_uneven_changes()
-            self.begin_step()
-        else:
+        reduction = self.reduction
+        was_suspended = self._claimant is not None
+        if was_suspended:
+            self.claim_for_step()
+        if reduction is None:
             if self.options.sparse_as_dense:
                 for _, p in self.named:
                     p.grad = None if p.grad is None else to_dense(p.grad)
             if self._group.comm.size == 1:
                 end_step(self._group, time.perf_counter())
+            return
+
+        if self._ready:  # An exception has ended backward().
+            self._count_passes()
+        step = self._step
+        self._check_local_gradients()
+        changed = step.has_changed_reduced()
+        self._script_changes_gradients |= changed
+        missed = False
+        if step.phase not in AFTER_REDUCTION and step.phase is not Phase.PASS_REDUCED:
+            self._reduce()
+            missed = in_step and not was_suspended
+        may_be_late = step.late.are_possible or bool(step.late.parameters)
+        if may_be_late and self._loop is not _Loop.SEPARATE_LOSSES:
+            self._reduce_late(reduction, changed or unscales, missed)
+        elif missed and self._script_changes_gradients and self._has_only_others_gradients():
+            # On a device, the other ranks do not wait to learn that this one is incomplete.
+            self._refuse_uneven_changes()
+        self.begin_step()
 
     def _has_only_others_gradients(self) -> bool:
         """Return whether this rank has skipped a backward pass in which others have reduced."""
-        if self.has_gradients() or (self._reduces_late and not self._reduces_each_pass):
+        if self.has_gradients() or self._reduces_in_step:
             return False
-        gradients = [p.grad for p in self._passes_done if p.grad is not None]
+        gradients = [p.grad for p in self._step.passes if p.grad is not None]
         return any(_is_sharded(x) or bool(to_dense(x).any()) for x in gradients)
 
-    def synchronize_for_clipping(self) -> None:
-        """Reduce the gradients before a pipeline clips them, unless the script has done so."""
+    def synchronize_for_clipping(self, unscales: bool = False) -> None:
+        """Reduce the gradients for a pipeline or a scaler, unless the script has done so."""
         optimizer: Any = self._optimizer()
-        if isinstance(claimant := self._claimant(), GradientSynchronizer):
+        if isinstance(claimant := self._claimant, GradientSynchronizer):
             claimant.synchronize_for_clipping()
-        elif optimizer is not None and (not self.synchronized or self.has_gradients()):
-            optimizer.synchronize()
-            self.synchronized_for_clipping = True
+        elif optimizer is not None and not self.is_synchronized:
+            optimizer._synchronize(in_step=False, unscales=unscales)
+            self._step.mark_synchronized(automatically=True)
 
     def _watch_scalers(self) -> None:
         """Have scalers call ``synchronize_for_scaler``, since backward may leave work undone."""
@@ -930,20 +917,18 @@ class GradientSynchronizer:
 
     def synchronize_for_scaler(self) -> None:
         """Finish the reduction before a ``GradScaler`` unscales and checks the gradients."""
-        is_final = self._reduced is not None and not self._incomplete and not self._late
+        if self._microbatches > 1 or self._claimant is not None:
+            return
+        if self._step.phase is Phase.REDUCED and not self._step.late.are_possible:
+            return
         # A rank that has skipped backward takes part. Assigned gradients wait for `step`.
-        takes_part = self.has_gradients() or (self._has_reduced and not self.synchronized)
-        if takes_part and not is_final and self._microbatches == 1 and self._claimant() is None:
-            self._is_unscaling = True
-            try:
-                self.synchronize_for_clipping()
-            finally:
-                self._is_unscaling = False
+        if self.has_gradients() or self._has_reduced:
+            self.synchronize_for_clipping(unscales=True)
 
-    def _check_unreduced(self) -> None:
-        """Raise if a gradient was changed before it was reduced."""
-        for p, grad, version in self._unreduced:
-            if p.grad is not grad or grad._version != version:
+    def _check_local_gradients(self) -> None:
+        """Raise if a gradient was changed before it was reduced; in a short step, warn once."""
+        for p in self._step.changed_local():
+            if self._step.phase is not Phase.ACCUMULATING:
                 raise HpcDlError(
                     f"the gradient of {self._name(p)!r} was changed after backward(), but before "
                     "it was reduced: this step has several calls of backward(). Call "
@@ -951,25 +936,20 @@ class GradientSynchronizer:
                     "unscaled or cleared. Activation checkpointing makes such calls too, unless it "
                     "has use_reentrant=False"
                 )
-
-    def _warn_of_local_changes(self) -> None:
-        """Warn once if the gradients of a short step were changed before they were reduced."""
-        for p, grad, version in () if self._warned_of_short_step else self._accumulated:
-            if p.grad is not None and (p.grad is not grad or grad._version != version):
+            if p.grad is not None and not self._warned_of_short_step:
                 self._warned_of_short_step = True
                 warnings.warn(
                     f"the gradient of {self._name(p)!r} was changed before it was reduced: this "
-                    f"step has only {self._passes_done[p]} of {self.passes} backward passes. "
+                    f"step has only {self._step.passes[p]} of {self.passes} backward passes. "
                     "Scaling by a constant is correct, but a nonlinear change such as clipping has "
                     "acted on each rank's local gradients. Call optimizer.synchronize() first, or "
                     "call set_backward_passes_per_step() before a shorter step",
-                    stacklevel=5,
+                    stacklevel=6,
                 )
-                return
 
     def has_gradients(self) -> bool:
         """Return whether backward has computed any gradient since the last step."""
-        return self.reduction is not None and any(self._passes_done.values())
+        return self.reduction is not None and any(self._step.passes.values())
 
     def take_step(self, own_step: Callable[[], Any]) -> Any:
         """Run the wrapped optimizer's step; with Adasum, combine the updates of all ranks."""
@@ -990,16 +970,18 @@ class GradientSynchronizer:
 
     def after_optimizer_step(self) -> None:
         """Run the replica guard after an optimizer step, if a check is due."""
-        self.synchronized = self.synchronized_for_clipping = False
-        if self._guard is not None:
-            step, check = self._guard.after_step(), self._duplicate_work
-            if self._reduces_late and step >= TRIAL_STEPS and self._is_replicated:
-                can_overlap = self.buckets is not None and self.buckets.has_several_buckets
-                self._overlaps_late = can_overlap and not self._revises_gradients
-            is_due = step in check.STEPS or check.is_observing
-            if is_due and self.options.guard and self._reduction is not None:
-                # Another optimizer of these parameters may have averaged the gradients already.
-                check.after_step(step, self._group, self._reduction, are_local=not self._others)
+        self._step.end()
+        if self._guard is None:
+            return
+        number = self._guard.after_step()
+        check = self._duplicate_work
+        is_due = number in check.STEPS or check.is_observing
+        if is_due and self.options.guard and self._reduction is not None:
+            # Another optimizer of these parameters may have averaged the gradients already.
+            are_local = self._ownership is None or not self._ownership.others
+            check.after_step(number, self._group, self._reduction, are_local)
+
+    # --- discarding a step --------------------------------------------------------------
 
     def clear(self) -> None:
         """Discard the gradients of this step, and claim the next ones.
@@ -1010,21 +992,35 @@ class GradientSynchronizer:
         reduction = self.reduction
         if reduction is not None:
             self._hook_parameters()
-            self._prepare_discard(reduction)
+            self._check_not_in_flight(reduction)
             self._warn_of_discarded()
             self.begin_step()
-        self._claim()
-        self.synchronized = False
+        if self._ownership is not None:
+            self._ownership.claim()
+        self._step.end()
 
-    def _prepare_discard(self, reduction: GradientReduction) -> None:
-        """Note that the step's gradients are discarded, and raise if some are in flight."""
-        self._revises_gradients |= bool(self._held)
-        if self._reduced is None and reduction.has_begun:
+    def release_gradients(self) -> None:
+        """Discard this step, because another optimizer has claimed the parameters.
+
+        Raises:
+            HpcDlError: A reduction is in progress.
+        """
+        if self._reduction is not None:
+            self._check_not_in_flight(self._reduction)
+            self.begin_step()
+            if self.sharded is not None:
+                self.wait_for_weights()
+                for _, p in self.named:
+                    if p.grad is not None and _is_sharded(p.grad):
+                        p.grad = None  # Autograd cannot accumulate into it.
+        self._step.end()
+
+    def _check_not_in_flight(self, reduction: GradientReduction) -> None:
+        if self._step.phase not in AFTER_REDUCTION and reduction.has_begun:
             raise HpcDlError(
                 "zero_grad() was called between backward() and step(), while gradients are "
                 "being reduced; call step() or synchronize() first"
                 + ("" if self.sharded is None else ", or remove shard=")
-                + (f". {_HOLD}" if self._overlaps_late else "")
             )
 
     def abandon(self) -> None:
@@ -1032,7 +1028,7 @@ class GradientSynchronizer:
         if self.reduction is not None:
             self.reduction.abandon()
             self.begin_step()
-        self.synchronized = False
+        self._step.end()
 
     def discard_step(self) -> None:
         """Discard a step in progress and its gradients. Collective: every rank must call it.
@@ -1051,25 +1047,20 @@ class GradientSynchronizer:
             p.grad = None
 
     def begin_step(self) -> None:
-        """Reset the per-step bookkeeping."""
+        """Count backward passes from zero again."""
+        # Final gradients stay final, as when add_param_group() follows synchronize().
+        phase = self._step.phase
+        if phase not in BEFORE_UPDATE:
+            phase = Phase.IDLE
+        self._step = Step(self._step.passes, phase)
         self._ready.reset()
-        self._passes_done = dict.fromkeys(self._passes_done, 0)
         if self._reduction is not None:
             self._reduction.is_repeated = False
             self._reduction.begin_step()
-        self._callback_queued, self._held = False, []
-        self._pass_reduced, self._accumulated = False, []
         if self._open is not None:
             self._open.close()
-        self._samples.forget()
-        self._forget_reduction()
-
-    def _forget_reduction(self) -> None:
-        self._completed, self._reduced, self._final = 0, None, []
-        self._unreduced.clear()
-        self._from_others.clear()
-        self._late.clear()
-        self._set_aside.clear()
+        if self._samples is not None:
+            self._samples.forget()
 
     # --- state and traffic --------------------------------------------------------------
 
@@ -1092,7 +1083,8 @@ class GradientSynchronizer:
         return Traffic(0, 0, 0.0) if reduction is None else reduction.traffic()
 
     # Released names.
-    finish, end_step = synchronize, after_optimizer_step
+    finish = finish_reduction
+    end_step = after_optimizer_step
 
 
 def synchronizers_of(named: NamedParameters) -> list[GradientSynchronizer]:
@@ -1126,8 +1118,3 @@ def _on_host(named: NamedParameters) -> Iterator[tuple[str, Array]]:
 def _is_sharded(grad: torch.Tensor) -> bool:
     """Return whether a gradient is ZeRO's proxy for the shards of all ranks."""
     return is_instance(grad, "hpc_dl.torch.zero.gradient", "ShardedGradient")
-
-
-def _with_versions(parameters: list[torch.Tensor]) -> list[tuple[torch.Tensor, torch.Tensor, int]]:
-    """Return each parameter that has a gradient, with that gradient and its version counter."""
-    return [(p, p.grad, p.grad._version) for p in parameters if p.grad is not None]
