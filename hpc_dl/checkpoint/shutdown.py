@@ -9,6 +9,7 @@ from hpc_dl.checkpoint.stop import Reason, exit_after_save
 from hpc_dl.checkpoint.unsaved_state import UnsavedHistory
 from hpc_dl.comm.mailbox import PeerFailedError
 from hpc_dl.errors import CheckpointError
+from hpc_dl.world import CallSignature
 
 log = logging.getLogger("hpc_dl.checkpoint")
 
@@ -85,8 +86,12 @@ class Shutdown:
         """
         session = self._session
         session.ranks.close()
-        if session.ranks.size > 1:
+        if session.ranks.size == 1:
+            return
+        if session.group.is_elastic:
             session.group.comm.barrier()
+        else:  # Unlike a bare barrier, this may meet the named calls of other ranks.
+            session.group.agree(CallSignature("checkpoint", "close"))
 
     def release(self) -> None:
         """Release the directory without involving the other ranks."""

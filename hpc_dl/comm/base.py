@@ -4,13 +4,14 @@ import functools
 import logging
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from hpc_dl.comm.kernels import as_int64, as_type, combine, is_integer, scale_integers
-from hpc_dl.comm.protocol import ANY, Array, Communicator, Op, T, Work
+from hpc_dl.comm.protocol import ANY, Array, Communicator, Elastic, Op, T, Work
 from hpc_dl.comm.queue import CommQueue
 from hpc_dl.comm.stall import StallWatchdog
 from hpc_dl.comm.streams import keep_alive
@@ -588,6 +589,17 @@ class BaseCommunicator(ABC):
     def _check_color(self, color: int | None) -> None:
         if color is not None and color < 0:
             raise OptionError(f"split: color {color}; valid: 0 or more, or None to be in no group")
+
+
+def uninterrupted(comm: Communicator) -> AbstractContextManager[None]:
+    """Return a context in which no other thread of this rank makes a collective on ``comm``.
+
+    Put it around an agreement and the collectives that this covers. A call from one of the
+    script's threads could otherwise come between them on only some ranks.
+    """
+    if isinstance(comm, BaseCommunicator) and not isinstance(comm, Elastic):
+        return comm._queue.reserve()
+    return nullcontext()
 
 
 def check_number_type(dtype: np.dtype[Any], op: Op) -> bool:

@@ -1,8 +1,9 @@
 """The communication thread, which runs asynchronous collectives in the order of their calls."""
 
+import contextlib
 import queue
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from hpc_dl.comm.protocol import T
@@ -61,7 +62,8 @@ class CommQueue:
         self.running = threading.RLock()
         self._caller: int | None = None
         """The thread that is running a call. Further calls from it are nested in that call."""
-        self._starting = threading.Lock()
+        # Keeps `_last` at the end of the queue. It is reentrant for the sake of signal handlers.
+        self._submitting = threading.RLock()
 
     def submit(self, call: Callable[[], Any]) -> QueuedWork:
         """Run ``call`` on the communication thread, after all earlier calls.
@@ -73,9 +75,14 @@ class CommQueue:
             with self.running:
                 work.run()
             return work
-        self._start()
-        self._last = work.finished
-        self._calls.put(work)
+        with self._submitting:
+            if self._thread is None:
+                self._thread = threading.Thread(
+                    target=self._run_calls, name=self._name, daemon=True
+                )
+                self._thread.start()
+            self._last = work.finished
+            self._calls.put(work)
         return work
 
     def launch(self, call: Callable[[], Any], device: Any = None) -> Any:
@@ -83,14 +90,6 @@ class CommQueue:
         work = QueuedWork(call)
         self.run(work.run)
         return work
-
-    def _start(self) -> None:
-        with self._starting:
-            if self._thread is None:
-                self._thread = threading.Thread(
-                    target=self._run_calls, name=self._name, daemon=True
-                )
-                self._thread.start()
 
     def run(self, call: Callable[[], T]) -> T:
         """Run ``call`` after all earlier calls, and return its result."""
@@ -105,6 +104,19 @@ class CommQueue:
                 return call()
             finally:
                 self._caller = None
+
+    @contextlib.contextmanager
+    def reserve(self) -> Iterator[None]:
+        """Wait for the earlier calls, and hold back those of other threads during the block."""
+        if not self.idle() and self._last is not None:
+            self._last.wait()
+        with self.running:
+            outer = self._caller
+            try:
+                self._caller = threading.get_ident()
+                yield
+            finally:
+                self._caller = outer
 
     def idle(self) -> bool:
         """Return whether this thread can run a call now without overtaking an earlier one."""

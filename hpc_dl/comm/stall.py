@@ -27,7 +27,8 @@ WARN_SECONDS = 60.0
 
 CAUSES = (
     "Usual causes: a collective inside `if rank() == 0`, ranks with different numbers of "
-    "batches (call join()), or a rank that hangs"
+    "batches (call join()), a rank that blocks elsewhere before it has synchronized its "
+    "asynchronous calls, or a rank that hangs"
 )
 
 REMEDY = (
@@ -54,6 +55,7 @@ class StallWatchdog:
         """The call being compared, if the current collective is an agreement."""
         self.on_missing_ranks: Callable[[str], object] = _report_and_end
         """Called with a report if this rank is waiting for a rank that has exited."""
+        self._checks: list[Callable[[float], str]] = []
         self._name, self.rank, self.size = name, rank, size
         self._current: tuple[str, Any] | None = None
         self._calls, self._created = 0, next(_creation_order)
@@ -82,6 +84,15 @@ class StallWatchdog:
         if events is not None and self._begun and is_call:
             events.add(self.describe_call(), self._begun)
         self._current = None
+
+    def add_check(self, check: Callable[[float], str]) -> None:
+        """Call ``check`` regularly, and end the job if it returns a report.
+
+        It receives the seconds that the current collective has taken, or 0 outside of one.
+        """
+        self._checks.append(check)
+        if self._thread is None:
+            self._start()
 
     def close(self) -> None:
         """Stop the thread, and notify the other ranks that this one has left."""
@@ -118,8 +129,12 @@ class StallWatchdog:
         current, now = None if self._current is None else self._calls, time.monotonic()
         if current is None or current != last.call:
             last.call, last.since, last.next_warning = current, now, self.warn_seconds
-            return
         waited = now - last.since
+        for check in self._checks:
+            if report := check(waited):
+                _report_and_end(report)
+        if not waited:
+            return
         if ranks := self._missing_ranks(waited):
             self.on_missing_ranks(missing_ranks_message(ranks, self.rank, self.describe_call()))
         if self.warn_seconds > 0 and last.next_warning <= waited:

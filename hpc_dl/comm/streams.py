@@ -77,6 +77,17 @@ def submit_on_device(comm: Communicator, call: Callable[[], Any], device: Any = 
     return work
 
 
+def defer_on_device(comm: Communicator, call: Callable[[], Any], device: Any) -> Callable[[], Work]:
+    """Return a function with which any thread can later pass ``call`` to ``submit_on_device``.
+
+    The call then runs in the present inference mode, and after the present work of this stream.
+    """
+    submit_on_device(comm, lambda: None, device)  # The side stream now waits for this one.
+    module = device_module()
+    start = functools.partial(submit_on_device, comm, call, device)
+    return start if module is None else _as_caller(start, module, device)
+
+
 def keep_alive(*tensors: Any) -> None:
     """Keep the memory of tensors from being reused until the current stream is done with it.
 

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import xxhash
 
+from hpc_dl.comm.base import uninterrupted
 from hpc_dl.comm.protocol import Array
 from hpc_dl.comm.small_collectives import differs_across_ranks
 from hpc_dl.errors import MismatchError, OptionError, ReplicaDivergenceError
@@ -45,19 +46,20 @@ def check_parameters(group: Group, parameters: Sequence[ParameterSpec]) -> str:
         MismatchError: On all ranks; names the first parameter that differs, on two ranks.
     """
     comm, text = group.comm, json.dumps(parameters)
-    group.agree(CallSignature("parameters", "parameters"))
     digest = xxhash.xxh3_64_intdigest(text.encode())
     row = np.array([digest], np.uint64).view(np.int64)
-    if not differs_across_ranks(comm, row).any():
-        return f"{digest:016x}"
 
     def parameters_of(rank: int) -> list[ParameterSpec]:
         theirs = json.loads(broadcast_bytes(comm, text.encode(), rank).tobytes())
         return [ParameterSpec(name, tuple(shape), dtype) for name, shape, dtype in theirs]
 
-    digests = comm.allgather_into_array(row)[:, 0]
-    other = int((digests != digests[0]).argmax())
-    raise MismatchError(_difference(parameters_of(0), parameters_of(other), other))
+    with uninterrupted(comm):
+        group.agree(CallSignature("parameters", "parameters"))
+        if not differs_across_ranks(comm, row).any():
+            return f"{digest:016x}"
+        digests = comm.allgather_into_array(row)[:, 0]
+        other = int((digests != digests[0]).argmax())
+        raise MismatchError(_difference(parameters_of(0), parameters_of(other), other))
 
 
 def _difference(first: list[ParameterSpec], second: list[ParameterSpec], rank: int) -> str:

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from hpc_dl.comm import Op
+from hpc_dl.comm.base import uninterrupted
 from hpc_dl.compress import Policy
 from hpc_dl.core.arrays import BucketLayout, Parameter
 from hpc_dl.sync import Reducer
@@ -81,7 +82,8 @@ class ReducerCache:
         self._follow_new_ranks()
         key = (parameters, groups, device)
         if key not in self._known:
-            self._known[key] = self._make(parameters, groups, device, make_buffers)
+            with uninterrupted(self.group.comm):
+                self._known[key] = self._make(parameters, groups, device, make_buffers)
         found = self._known[key]
         self.compression.attach_reducer(found.reducer)
         return found
@@ -110,7 +112,8 @@ class ReducerCache:
             compression.detach_reducers()
             known, self._known = self._known, {}
             for key, buckets in known.items():
-                self._known[key] = self._make(*key, buckets.make_buffers)
+                with uninterrupted(self.group.comm):
+                    self._known[key] = self._make(*key, buckets.make_buffers)
 
     def _follow_new_ranks(self) -> None:
         """Discard all reducers if new ranks have been admitted, since those have none."""
@@ -141,8 +144,9 @@ class ReducerCache:
         """
         self._follow_new_ranks()
         if parameters not in self._agreed:
-            self.agree(parameters)
-            self.compression.check_loaded()
+            with uninterrupted(self.group.comm):
+                self.agree(parameters)
+                self.compression.check_loaded()
             self._agreed.add(parameters)
 
     def _make(

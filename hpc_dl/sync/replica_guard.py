@@ -13,7 +13,7 @@ import numpy as np
 import xxhash
 
 from hpc_dl.comm import Communicator
-from hpc_dl.comm.base import warn_once
+from hpc_dl.comm.base import uninterrupted, warn_once
 from hpc_dl.comm.protocol import Array, stays_alone
 from hpc_dl.comm.small_collectives import differs_across_ranks
 from hpc_dl.core.text import list_ranks
@@ -58,8 +58,10 @@ class ReplicaGuard:
     def after_step(self) -> int:
         """Count a step, compare the replicas if that is due, and return the count. Collective."""
         step = self._count()
-        if self._enabled and is_due(step) and self._none_joined():
-            check_replicas(self._comm, self._named(), step, self._unwrapped())
+        if self._enabled and is_due(step):
+            with uninterrupted(self._comm):
+                if self._none_joined():
+                    check_replicas(self._comm, self._named(), step, self._unwrapped())
         return step
 
 

@@ -50,7 +50,8 @@ def allreduce(
     Args:
         tensor: A tensor with the same shape and dtype on all ranks.
         average: Horovod's deprecated way to choose between ``Average`` and ``Sum``.
-        name: Identifies the call in error messages and timelines; the same on all ranks.
+        name: Matches the call across ranks, and identifies it in error messages and timelines.
+            The ranks may start named asynchronous calls in any order.
         compression: A cast for the transfer, such as ``Compression.fp16``.
         op: ``Average`` (the default), ``Sum``, ``Min``, ``Max``, ``Product`` or ``Adasum``. An
             average of integers is rounded toward zero. The gradient of a product needs memory for

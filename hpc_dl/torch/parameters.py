@@ -15,6 +15,7 @@ import torch
 from torch.utils.hooks import RemovableHandle
 
 from hpc_dl.comm import Communicator
+from hpc_dl.comm.base import uninterrupted
 from hpc_dl.comm.protocol import Array
 from hpc_dl.comm.small_collectives import differs_across_ranks, max_over_ranks
 from hpc_dl.core.arrays import host_view, is_device_tensor
@@ -369,8 +370,10 @@ class DuplicateWorkCheck:
             # the ranks may draw one global batch on purpose, and each take a slice.
             self._compares_gradients = are_local and not epochs and step == self.STEPS[-2]
             self._generators = _hash_generators() if epochs else None
-        elif step == self.STEPS[-1] and group.none_joined():
-            self._compare(group.comm)
+        elif step == self.STEPS[-1]:
+            with uninterrupted(group.comm):
+                if group.none_joined():
+                    self._compare(group.comm)
         self._folded.clear()
 
     def _observe(self, gradients: list[torch.Tensor]) -> None:

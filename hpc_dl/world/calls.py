@@ -4,6 +4,7 @@ import functools
 import json
 import re
 import sys
+from enum import IntEnum
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -14,8 +15,27 @@ from hpc_dl.comm.protocol import Array
 from hpc_dl.core.arrays import gpu_type, type_named
 from hpc_dl.core.text import plural
 
-#: A rank's role in an agreement: it is making a call, or it has joined.
-CALLS, JOINED = 1, 2
+
+class Role(IntEnum):
+    """The reason for which a rank takes part in an agreement."""
+
+    CALLS = 1
+    """The rank makes a call that is matched by order, and cannot go on without it."""
+    JOINED = 2
+    """The rank has called ``join()``."""
+    OFFERS = 3
+    """The rank makes a named call, and parks it if the others make a different one."""
+    WAITS = 4
+    """The rank is blocked until a parked call has run."""
+    POLLS = 5
+    """The rank has parked a call, and may still make others."""
+
+
+#: The names of two roles in earlier releases.
+CALLS = Role.CALLS
+JOINED = Role.JOINED
+#: A rank's contribution to an agreement: its role, ``CallOrder.position`` and the hash of its call.
+ROW = np.dtype([("role", np.int32), ("position", np.int32), ("hash", np.uint64)])
 #: The kind of an all-reduce that a TensorFlow graph makes with Horovod's operation.
 GRAPH_ALLREDUCE = "GPU allreduce"
 #: Calls in which ranks that have joined can take part.
@@ -52,6 +72,15 @@ class CallSignature(NamedTuple):
     repeated: bool = False
     """Whether the gradients of this step have been reduced before."""
 
+    @property
+    def is_named(self) -> bool:
+        """Whether the caller has chosen the name, which ``Group.name`` otherwise generates."""
+        return ".noname." not in self.name
+
+    def has_name_of(self, other: "CallSignature") -> bool:
+        """Return whether both calls have the same kind and name, whatever their arguments."""
+        return self.what == other.what and self.name == other.name
+
     def describe(self) -> str:
         """Describe the call in an error message."""
         parts = [f"{self.what} {self.name!r}"]
@@ -84,8 +113,19 @@ def _encode(*fields: object) -> str:
     return json.dumps(fields)
 
 
+def hash_of(call: CallSignature) -> int:
+    """Return the hash by which the ranks compare a call."""
+    return xxhash.xxh3_64_intdigest(key_of(call).encode(errors="surrogatepass"))
+
+
+def is_level(rows: Array) -> bool:
+    """Return whether all ranks of an agreement have issued the same device collectives."""
+    positions = rows["position"]
+    return bool((positions == positions[0]).all())
+
+
 def row_of(kind: int, text: str) -> Array:
-    """Return a rank's contribution to an agreement: its role and the hash of its call."""
+    """Return two integers by which the ranks can compare a text: ``kind`` and the text's hash."""
     digest = xxhash.xxh3_64_intdigest(text.encode(errors="surrogatepass"))
     return np.array([kind, digest - 2**63], np.int64)
 
@@ -141,6 +181,8 @@ class CallOrder:
         self.position = 0
         """Number of collectives since the anchor call."""
         self._learning: str | None = None
+        self.is_suspended = False
+        """Whether the ranks agree on every collective, because their order of calls differs."""
 
     def is_expected(self, label: str) -> bool:
         """Return whether ``label`` is the expected next collective, and advance if it is."""
@@ -152,6 +194,10 @@ class CallOrder:
 
     def agreed(self, call: CallSignature) -> None:
         """Record an agreement in which every rank made ``call``."""
+        if self.is_suspended:
+            self._expected.clear()
+            self.restart()
+            return
         if self._learning is None:
             self._anchor, self.position = (call.what, _COUNTER.sub("", call.name), call.shape), 0
             return
@@ -159,6 +205,16 @@ class CallOrder:
             self._expected.clear()
         self._expected[self._anchor, self.position] = self._learning
         self.position, self._learning = self.position + 1, None
+
+    def suspend(self, position: int) -> None:
+        """Skip no agreement beyond ``position``, which the foremost rank has already reached.
+
+        A rank that skips ahead and then waits for its device would never meet another that has
+        stopped for the agreement of a named call.
+        """
+        self.is_suspended = True
+        places = [(self._anchor, number) for number in range(self.position, position)]
+        self._expected = {at: self._expected[at] for at in places if at in self._expected}
 
     def restart(self) -> None:
         """Forget the position, after a mismatch or when ranks have joined."""

@@ -119,20 +119,35 @@ def allreduce_now(
     shapes: Shapes | None = None,
 ) -> None:
     """All-reduce a host array or a device tensor in place, and wait for the result."""
-    allreduce_in_group(process_set.group(), x, op, scale, name, shapes)
+    group = process_set.group()
+    device = x.device if is_device_tensor(x) else None
+    run = functools.partial(group.run_for_script, device=device)
+    _allreduce_with(run, group, x, op, scale, name, shapes)
 
 
 def allreduce_in_group(
     group: Group, x: Any, op: Op, scale: float, name: str | None, shapes: Shapes | None = None
 ) -> None:
-    """Like ``allreduce_now``, but for a ``Group`` instead of a process set."""
+    """Like ``allreduce_now``, but for a ``Group`` instead of a process set, and in order."""
+    _allreduce_with(group.run, group, x, op, scale, name, shapes)
+
+
+def _allreduce_with(
+    run: Callable[[CallSignature, Callable[[], Any], Sequence[Any]], object],
+    group: Group,
+    x: Any,
+    op: Op,
+    scale: float,
+    name: str | None,
+    shapes: Shapes | None,
+) -> None:
     comm, name = group.comm, group.name("allreduce", name)
     _refuse_capture(comm, "allreduce")
     if comm.size == 1:
         comm.allreduce(x, op, scale, name)
         return
     call = _describe(x, op, scale, name, shapes)
-    group.run(call, _named_in_timeline(call, lambda: _allreduce(comm, x, op, scale)), [x])
+    run(call, _named_in_timeline(call, lambda: _allreduce(comm, x, op, scale)), [x])
 
 
 def sum_in_step(group: Group, x: Any, label: str) -> None:
@@ -366,7 +381,7 @@ def reducescatter_start(
 def barrier(process_set: ProcessSet) -> None:
     """Block until all ranks of the process set have reached the barrier."""
     group = process_set.group()
-    group.run(CallSignature("barrier", group.name("barrier", None)), group.comm.barrier)
+    group.run_for_script(CallSignature("barrier", group.name("barrier", None)), group.comm.barrier)
 
 
 def broadcast_object(
@@ -484,20 +499,20 @@ def _start(
     """Start a collective on ``x``, a host array or a device tensor."""
     make = _named_in_timeline(call, make)
     if not is_device_tensor(x):
-        return group.start(call, make, changed)
+        return group.start_for_script(call, make, changed)
     _refuse_capture(group.comm, call.what)
 
     def make_on_device() -> Any:
         keep_alive(x)
         return make()
 
-    return group.start(call, make_on_device, changed, x.device)
+    return group.start_for_script(call, make_on_device, changed, x.device)
 
 
 def _named_in_timeline(call: CallSignature, make: Callable[[], Any]) -> Callable[[], Any]:
     """Return ``make``, with an event such as "allreduce.loss" if the caller has named the call."""
     events = clock.events
-    if events is None or ".noname." in call.name:
+    if events is None or not call.is_named:
         return make
 
     def make_and_record() -> Any:

@@ -1,47 +1,50 @@
 """``Group``: a communicator with mismatch detection, ``join()`` support and elasticity.
 
 Before a collective, the ranks compare the hashes of their call signatures, which is called the
-agreement. If the hashes differ, every rank raises an error that names both calls. Ranks that have
-run out of batches and called ``join()`` take part in the others' calls with zeros or empty arrays.
+agreement. If the hashes differ, named calls are parked until all ranks have made them (see
+``hpc_dl.world.by_name``), and for other calls every rank raises an error. Ranks that have run out
+of batches and called ``join()`` take part in the others' calls with zeros or empty arrays.
 """
 
 import functools
 import json
 import pickle
+import threading
 import time
 import weakref
 from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast, runtime_checkable
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar, cast, runtime_checkable
 
 import numpy as np
 
 from hpc_dl.comm import Communicator, Op, Work
-from hpc_dl.comm.base import BaseCommunicator
+from hpc_dl.comm.base import BaseCommunicator, uninterrupted
 from hpc_dl.comm.mailbox import PeerFailedError
 from hpc_dl.comm.protocol import Array, Elastic, with_current_names
 from hpc_dl.comm.small_collectives import differs_across_ranks, prefers_allgather
-from hpc_dl.comm.stall import REMEDY
 from hpc_dl.comm.streams import has_device_streams, submit_on_device
 from hpc_dl.core.step_clock import clock
 from hpc_dl.errors import MismatchError, OptionError, RanksJoinedError, UnsupportedError
-from hpc_dl.health.probe import user_line
 from hpc_dl.world.calls import (
-    CALLS,
     GRAPH_ALLREDUCE,
     JOINABLE,
-    JOINED,
+    ROW,
     CallOrder,
     CallSignature,
+    Role,
     allgather_text,
     broadcast_bytes,
-    key_of,
+    hash_of,
+    is_level,
     parse_call,
-    row_of,
     zeros_of,
 )
 
 if TYPE_CHECKING:
+    import torch
+
     from hpc_dl.comm.elastic.communicator import ElasticCommunicator
+    from hpc_dl.world.by_name import ParkedCalls
 
 T = TypeVar("T")
 
@@ -89,6 +92,35 @@ class JoinedStep:
         self._take(self)
 
 
+class _Parked(NamedTuple):
+    """Takes the place of a named call's result if the call has been parked."""
+
+    work: Work
+
+
+def _result_of(outcome: Any) -> Any:
+    return outcome.work.wait() if isinstance(outcome, _Parked) else outcome
+
+
+class _NamedWork:
+    """The handle of a named call, whose agreement either runs it or parks it."""
+
+    def __init__(self, offer: Work):
+        self._offer = offer
+
+    def done(self) -> bool:
+        if not self._offer.done():
+            return False
+        try:
+            outcome = self._offer.wait()
+        except Exception:  # `wait` raises it again.
+            return True
+        return outcome.work.done() if isinstance(outcome, _Parked) else True
+
+    def wait(self) -> Any:
+        return _result_of(self._offer.wait())
+
+
 class Group:
     """Wraps a communicator to check that calls match, serve joined ranks and retry failed calls."""
 
@@ -116,7 +148,13 @@ class Group:
         self.calls = 0
         """Number of agreements that this rank has started."""
         self._waiting_in: CallSignature | None = None
-        self._order, self._view = CallOrder(), 0
+        self.order = CallOrder()
+        self._view = 0
+        self.thread = threading.current_thread()
+        """The training thread, which has created the group."""
+        self._parked: ParkedCalls | None = None
+        """None as long as the ranks have made all calls in the same order."""
+        self._has_started_by_name = False
         self.joins = 0
         """Number of completed ``join`` calls."""
         self._joined_call = ""
@@ -150,10 +188,11 @@ class Group:
         """
         if given is not None:
             before = self._pending.get((what, given))
-            if before is not None and not before.done():
+            is_running = before is not None and not before.done()
+            if is_running or (self._parked is not None and self._parked.has_name(what, given)):
                 raise OptionError(
                     f"{what} {given!r} is still under way; synchronize() its handle first, or give "
-                    "this call another name"
+                    "this call another name. It completes once every rank has made it"
                 )
             return given
         return f"{what}.noname.{self._count(what)}"
@@ -192,7 +231,60 @@ class Group:
             device: The tensors' accelerator, if they are on one. With NCCL, the ranks then agree
                 before this returns, and the collective itself is asynchronous.
         """
-        run = self._with_agreement(call, make, changed)
+        return self._submit(call, self._with_agreement(call, make, changed), device)
+
+    def run_for_script(
+        self,
+        call: CallSignature,
+        make: Callable[[], Any],
+        changed: Sequence[Any] = (),
+        device: "torch.device | None" = None,
+    ) -> Any:
+        """Like ``run``, for one of the script's own collectives; a named one is matched by name.
+
+        The next collective on the communicator must again begin with an agreement.
+        """
+        return _result_of(self.comm.run(lambda: self._call_for_script(call, make, changed, device)))
+
+    def start_for_script(
+        self,
+        call: CallSignature,
+        make: Callable[[], Any],
+        changed: Sequence[Any] = (),
+        device: "torch.device | None" = None,
+    ) -> Work:
+        """Like ``run_for_script``, but asynchronously."""
+        run = functools.partial(self._call_for_script, call, make, changed, device)
+        work = self._submit(call, run, device)
+        if not self._matches_by_name(call):
+            return work
+        self._has_started_by_name = True
+        return _NamedWork(work)
+
+    def finish(self) -> None:
+        """Complete the parked calls, before this rank leaves the group. Collective.
+
+        Raises:
+            MismatchError: Some rank has never made one of them. Raised on all ranks.
+        """
+
+        def finish_parked() -> None:
+            if self._parked is not None:
+                self._parked.finish()
+
+        # A call that is still in the queue may be the first to be parked.
+        if self._has_started_by_name or (self._parked is not None and not self.is_elastic):
+            self.comm.run(finish_parked)
+
+    def close(self) -> None:
+        """Close the communicator. Collective."""
+        if self._parked is not None:
+            self._parked.stop_polling()
+        self.comm.close()
+
+    def _submit(
+        self, call: CallSignature, run: Callable[[], Any], device: "torch.device | None"
+    ) -> Work:
         work = self.comm.submit(run) if device is None else submit_on_device(self.comm, run, device)
         return self.reserve_name(call.what, call.name, work)
 
@@ -251,8 +343,10 @@ class Group:
             RanksJoinedError: Joined ranks cannot take part in this call. Raised on all ranks.
         """
         self.calls += 1
+        if self.comm.size == 1 and self.elastic is None:
+            return True
         if self.elastic is None:
-            return self._agree(call)
+            return self.comm.run(lambda: self._agree(call))
         return self.elastic.complete(lambda: self._agree(call))
 
     def skip_agreement(self, label: str) -> bool:
@@ -275,52 +369,9 @@ class Group:
     def _call_order(self) -> CallOrder:
         """Return the call order, reset after a rank failure, which interrupts ranks unevenly."""
         if self.elastic is not None and self.elastic.met_view != self._view:
-            self._view, self._order = self.elastic.met_view, CallOrder()
-        return self._order
-
-    def _agree(self, call: CallSignature) -> bool:
-        if self.comm.size == 1:
-            return True
-        order = self._call_order() if has_device_streams(self.comm) else None
-        if order is not None and order.position:
-            call = call._replace(unagreed=order.position)
-        if self._watchdog is not None:
-            self._watchdog.agreeing_on = call
-        row = row_of(CALLS, key_of(call))
-        begin = time.perf_counter()
-        idle = clock.idle_timer if call.what == "reduce" and order is not None else None
-        if idle is not None:
-            idle.start()
-        rows = self._differing_rows(row)
-        if idle is not None:
-            idle.stop()
-        clock.met_others(begin)
-        if self._watchdog is not None:
-            self._watchdog.agreeing_on = None
-        if rows is None:
-            self._joined_before = set()
-            if order is not None:
-                order.agreed(call)
-            return True
-        self._order.restart()
-        text = json.dumps(call)
-        kinds, hashes = self._note_joined(rows)
-        callers = np.flatnonzero(kinds == CALLS)
-        if len(callers) < self.comm.size:
-            broadcast_bytes(self.comm, text.encode(), int(callers[0]))  # for the joined ranks
-        if not (hashes[callers] == hashes[callers[0]]).all():
-            self._raise_mismatch(text)
-        if len(callers) < self.comm.size:
-            self._check_joinable(call)
-        return len(callers) == self.comm.size
-
-    def _differing_rows(self, row: Array) -> Array | None:
-        """Return None if all ranks pass the same ``row``, and otherwise every rank's row."""
-        if not prefers_allgather(self.comm) and not differs_across_ranks(self.comm, row).any():
-            return None
-        rows = self.comm.allgather_into_array(row)
-        # This is quicker than NumPy's comparison of a few numbers.
-        return None if rows.tobytes() == row.tobytes() * len(rows) else rows
+            self._view = self.elastic.met_view
+            self.order = CallOrder()
+        return self.order
 
     def none_joined(self) -> bool:
         """Return whether no rank has joined. Collective: every rank that has not must call it."""
@@ -361,9 +412,9 @@ class Group:
         for reducer in list(self._reducers.values()):
             if isinstance(reducer, UnagreedStep):
                 reducer.finish_with_zeros()
-        self._order.restart()
-        last = self.comm.run(self._join)
-        self._align_counts()
+        with uninterrupted(self.comm):
+            last = self.comm.run(self._join)
+            self._align_counts()
         self.joins += 1
         return last
 
@@ -409,91 +460,170 @@ class Group:
         """Return a function that agrees on ``call`` and then runs ``make``."""
 
         def run() -> Any:
-            # The communicator runs one call at a time, so only this thread can have set it.
-            if self._waiting_in is not None:
-                raise UnsupportedError(
-                    f"a signal handler has called {call.what} while this rank waits for the others "
-                    f"in {self._waiting_in.describe()}. Set a flag in the handler, and call "
-                    "collectives from the training loop"
-                )
-            try:
-                self._waiting_in = call
-                self.agree(call)
-            finally:
-                self._waiting_in = None
+            self.refuse_nested(call)
+            self.agree(call)
             return make()
 
         if self.elastic is None:
             return run
         return functools.partial(self.elastic.complete, run, changed)
 
-    def _note_joined(self, rows: Array) -> tuple[Array, Array]:
-        """Record which ranks have joined; return each rank's role and call hash."""
-        joined = set(np.flatnonzero(rows[:, 0] == JOINED).tolist())
-        if len(joined) < self.comm.size:
-            self._joined_before = self._joined_early = joined
-        return rows[:, 0], rows[:, 1]
-
-    def _raise_mismatch(self, text: str) -> None:
-        self._joined_early = set()  # The error ends their join.
-        texts = allgather_text(self.comm, text)
-        calls = {rank: parse_call(text) for rank, text in enumerate(texts) if text}
-        first = min(calls)
-        other = next(rank for rank in calls if calls[rank] != calls[first])
-        one, two = calls[first], calls[other]
-        both = f"rank {first}: {one.describe()}; rank {other}: {two.describe()}"
-        if one.repeated != two.repeated:
-            again, not_again = (first, other) if one.repeated else (other, first)
-            raise MismatchError(
-                f"rank {again} has called backward() again before step(), and rank {not_again} has "
-                f"not: {both}. Call it equally often on all ranks, or set backward_passes_per_step "
-                "to the largest number of passes"
-            )
-        if one._replace(state="") == two._replace(state=""):
-            raise MismatchError(
-                f"ranks have different states of compression: {both}. Load those of the same "
-                "checkpoint on all ranks, or on none"
-            )
-        if one._replace(rates="") == two._replace(rates=""):
-            raise MismatchError(
-                f"ranks have different learning rates: {one.rates} on rank {first}, {two.rates} "
-                f"on rank {other}. Either they are in different iterations, because one has left "
-                "a loop early (as at PPO's KL limit), or their schedules have seen different "
-                "metrics. Base such decisions on the average, allreduce(value). If the rates are "
-                "meant to differ, pass guard=False"
-            )
-        if one.dtype == f"torch.{two.dtype}" or two.dtype == f"torch.{one.dtype}":
-            on_gpu, on_cpu = (first, other) if one.dtype.startswith("torch.") else (other, first)
-            raise MismatchError(
-                f"{one.what} {one.name!r} got a tensor on the GPU on rank {on_gpu}, and one on the "
-                f"CPU on rank {on_cpu}. Move it with .to(hvd.device()) on all ranks, or on none"
-            )
-        if {one.what, two.what} == {"average", "checkpoint"}:
-            averages, reports = (first, other) if one.what == "average" else (other, first)
+    def refuse_nested(self, call: CallSignature) -> None:
+        """Raise ``UnsupportedError`` if a signal handler makes ``call`` during an agreement."""
+        # The communicator runs one call at a time, so only this thread can have set it.
+        if self._waiting_in is not None:
             raise UnsupportedError(
-                f"rank {reports} is in a call of the Checkpointer, while rank {averages} averages "
-                "the weights for its strategy, as in optimizer.finish(). Checkpointer.step() after "
-                "each step needs the same number of steps on all ranks. If they differ, call "
-                "checkpoint.step(step, synchronised=True) only after finish(), with the same step "
-                "on all ranks"
+                f"a signal handler has called {call.what} while this rank waits for the others "
+                f"in {self._waiting_in.describe()}. Set a flag in the handler, and call "
+                "collectives from the training loop"
             )
-        lines, made = allgather_text(self.comm, user_line()), list(calls.values())
-        odd = min(first, other, key=lambda rank: made.count(calls[rank]))
-        where = f"Rank {odd} is the odd one, at {lines[odd]}"
-        if made.count(one) == made.count(two):
-            where = f"Rank {first} is at {lines[first]}, and rank {other} at {lines[other]}"
-        remedy = ""
-        if "fit" in (one.what, two.what):  # fit() has ended on only some ranks
-            remedy = f". {REMEDY}"
-        elif one.what == two.what == "average":
-            remedy = (
-                ". If several optimizers have a strategy, all ranks must take the same number of "
-                "steps, because finish() of one optimizer cannot serve the rounds of another"
-            )
-        raise MismatchError(
-            f"ranks called different things: {both}. {where}. All ranks must make the same calls, "
-            f"with the same names, shapes and types, in the same order{remedy}"
-        )
+
+    def _matches_by_name(self, call: CallSignature) -> bool:
+        # An elastic group would have to rebuild the table of parked calls after losing a rank.
+        return self.elastic is None and self.comm.size > 1 and call.is_named
+
+    def _call_for_script(
+        self,
+        call: CallSignature,
+        make: Callable[[], Any],
+        changed: Sequence[Any],
+        device: "torch.device | None",
+    ) -> Any:
+        if self._matches_by_name(call):
+            outcome = self._offer(call, make, device)
+        else:
+            outcome = self._with_agreement(call, make, changed)()
+        if self._parked is not None:
+            self._parked.poll_when_idle()
+        return outcome
+
+    def _offer(
+        self, call: CallSignature, make: Callable[[], Any], device: "torch.device | None"
+    ) -> Any:
+        """Run a named call if all ranks are making it now, and otherwise return it as parked."""
+        self.refuse_nested(call)
+        self.calls += 1
+        if self._parked is not None:
+            self._parked.wait_for_previous(call)
+        rows = self.compare(Role.OFFERS, call)
+        if rows is None:
+            return make()
+        table = self._parked_calls()
+        work = table.park(call, make, device)
+        table.settle(rows, call)
+        return _Parked(work)
+
+    def _agree(self, call: CallSignature) -> bool:
+        """Repeat the agreement until all ranks have reached ``call``; see ``agree``."""
+        if self.comm.size == 1:
+            return True
+        while (rows := self.compare(Role.CALLS, call)) is not None:
+            self._parked_calls().settle(rows, call)
+        return not self._joined_before
+
+    def _parked_calls(self) -> "ParkedCalls":
+        if self._parked is None:
+            from hpc_dl.world.by_name import ParkedCalls
+
+            self._parked = ParkedCalls(self)
+        return self._parked
+
+    def compare(self, role: Role, call: CallSignature) -> Array | None:
+        """Take part in one agreement.
+
+        Returns:
+            None if all ranks that have not joined are making ``call``, which must run next.
+            Otherwise the ``ROW`` of every rank, for ``ParkedCalls.settle``.
+        """
+        has_streams = has_device_streams(self.comm)
+        order = self._call_order()
+        row = np.array([(role, order.position, hash_of(call))], ROW)
+        if order.position:
+            call = call._replace(unagreed=order.position)
+        begin = time.perf_counter()
+        idle = clock.idle_timer if has_streams and call.what == "reduce" else None
+        if idle is not None:
+            idle.start()
+        rows = self._differing_rows(row, call)
+        if idle is not None:
+            idle.stop()
+        if role is not Role.POLLS:  # Training goes on during a poll.
+            clock.met_others(begin)
+        if rows is not None:
+            return None if self._match_beside_joined(rows, call) else rows
+        self._joined_before = set()
+        if role in (Role.WAITS, Role.POLLS):
+            return np.repeat(row, self.comm.size)
+        if has_streams:
+            order.agreed(call)
+        if self._parked is not None:
+            self._parked.note_match()
+        return None
+
+    def _differing_rows(self, row: Array, call: CallSignature) -> Array | None:
+        """Return None if all ranks pass the same ``row``, and otherwise every rank's row."""
+        if self._parked is not None:
+            self._parked.stop_polling()
+        numbers = row.view(np.int64)
+        try:
+            self._set_waiting_in(call)
+            is_large = not prefers_allgather(self.comm)
+            if is_large and not differs_across_ranks(self.comm, numbers).any():
+                return None
+            table = self.comm.allgather_into_array(numbers)
+        finally:
+            self._set_waiting_in(None)
+        # This is quicker than NumPy's comparison of a few numbers.
+        data = table.tobytes()
+        return None if data == numbers.tobytes() * len(table) else np.frombuffer(data, ROW)
+
+    def _set_waiting_in(self, call: CallSignature | None) -> None:
+        self._waiting_in = call
+        if self._watchdog is not None:
+            self._watchdog.agreeing_on = call
+
+    def _match_beside_joined(self, rows: Array, call: CallSignature | None) -> bool:
+        """Note the ranks that have joined, and include them if all others make the same call.
+
+        Returns:
+            Whether the others make the same call, and must now run it.
+        """
+        has_joined = rows["role"] == Role.JOINED
+        callers = np.flatnonzero(~has_joined)
+        first = rows[callers[0]]
+        matches = bool((rows[callers] == first).all())
+        if first["role"] == Role.OFFERS:
+            # A rank that has parked the call before it joined contributes its own tensor.
+            is_parked = self._parked is not None and int(first["hash"]) in self._parked
+            matches = matches and is_level(rows) and not is_parked
+        elif first["role"] != Role.CALLS:
+            matches = False
+        # A rank that lags behind must still skip the agreements that the others have skipped.
+        if matches or is_level(rows):
+            self._joined_before = self._joined_early = set(np.flatnonzero(has_joined).tolist())
+            if self._joined_before:
+                self.order.restart()
+        if matches:
+            self.include_joined(call, int(callers[0]))
+        return matches
+
+    def include_joined(self, call: CallSignature | None, root: int) -> None:
+        """Describe the call of rank ``root`` to the ranks that have joined. Collective.
+
+        These pass None and take part at once. The other ranks must run their call next.
+        """
+        text = broadcast_bytes(self.comm, json.dumps(call).encode(), root)
+        described = parse_call(text.tobytes())
+        self._check_joinable(described)
+        if call is None:
+            self._joined_call = described.what
+            self._take_part(described)
+
+    def forget_disagreement(self) -> None:
+        """Start afresh after an error on all ranks, which also ends their ``join``."""
+        self._joined_early = set()
+        self.order.is_suspended = False
+        self.order.restart()
 
     def _join(self) -> int:
         last: int | None = None
@@ -527,20 +657,18 @@ class Group:
 
     def _join_call(self) -> int | None:
         """Take part in the next call of the others; return the last rank once all have joined."""
-        rows = self._differing_rows(row_of(JOINED, ""))
-        if rows is None:
-            last = set(range(self.comm.size)) - self._joined_early
-            self._joined_before = self._joined_early = set()
-            return max(last)
-        kinds, hashes = self._note_joined(rows)
-        callers = np.flatnonzero(kinds == CALLS)
-        call = parse_call(broadcast_bytes(self.comm, b"", int(callers[0])).tobytes())
-        if not (hashes[callers] == hashes[callers[0]]).all():
-            self._raise_mismatch("")
-        self._check_joinable(call)
-        self._joined_call = call.what
-        self._take_part(call)
-        return None
+        row = np.array([(Role.JOINED, self._call_order().position, 0)], ROW)
+        rows = self._differing_rows(row, CallSignature("join", "join"))
+        if rows is not None and (rows["role"] != Role.JOINED).any():
+            if not self._match_beside_joined(rows, None):
+                self._parked_calls().settle(rows, None)
+            return None
+        self.order.restart()
+        if self._parked is not None:
+            self._parked.settle(np.repeat(row, self.comm.size), None)
+        last = set(range(self.comm.size)) - self._joined_early
+        self._joined_before = self._joined_early = set()
+        return max(last)
 
     def _check_joinable(self, call: CallSignature) -> None:
         if call.what not in JOINABLE:

@@ -254,7 +254,9 @@ def remove_process_set(process_set: ProcessSet) -> bool:
     # A strategy would otherwise finish at shutdown, on a communicator that no longer exists.
     for key in sorted(key for key in world.unfinished if key.startswith(f"{number}.")):
         world.unfinished.pop(key)()
-    world.comm.barrier()
+    if process_set._group is not None:
+        process_set._group.finish()
+    world.group.agree(CallSignature("remove_process_set", "remove_process_set"))
     _unregister(world, number)
     return True
 
@@ -276,5 +278,5 @@ def _unregister(world: World, number: int, ranks_lost: bool = False) -> None:
         if ranks_lost and isinstance(comm, BaseCommunicator):
             comm.abandon()
         else:
-            comm.close()
+            process_set._group.close()
     process_set._group, process_set.process_set_id = None, None

@@ -80,9 +80,15 @@ class World:
         return self._sets_made
 
     def finish(self) -> None:
-        """Make the calls in ``unfinished``. Collective: every rank must call it before it exits."""
-        while self.unfinished and os.getpid() == self._process:  # not in a forked child
+        """Make the calls that other ranks wait for. Collective: every rank calls it at its end."""
+        if os.getpid() != self._process:  # in a forked child
+            return
+        while self.unfinished:
             self.unfinished.pop(min(self.unfinished))()
+        self.group.finish()
+        for process_set in self.process_sets.values():
+            if process_set._group is not None:
+                process_set._group.finish()
 
 
 class _Worlds(threading.local):
@@ -151,7 +157,7 @@ def shutdown() -> None:
         _thread_worlds.world = None
     else:
         _process_world = None
-    world.comm.close()
+    world.group.close()
 
 
 def _communicator(comm: Any, framework: str | None) -> tuple[Communicator, Choice]:

@@ -16,6 +16,11 @@ REDUCIBLE = frozenset({"int32", "int64", "float16", "float32", "float64"})
 #: Horovod counts the elements of a message in 32 bits.
 MAX_COUNT = 2**31 - 1
 
+ONE_JOIN = (
+    "A loop with uneven batches must take its optimizer, its collectives and join() from one "
+    "library. Change the remaining imports, or start the job with --as-horovod"
+)
+
 #: Horovod refuses to register the same ranks twice, and keeps sets until it shuts down.
 process_sets: dict[tuple[int, ...], Any] = {}
 
@@ -68,12 +73,23 @@ class OverHorovod(ThroughHost):
             for line in text.splitlines():  # TensorFlow puts stacks around Horovod's sentence.
                 if "Mismatched" in line:
                     raise MismatchError(f"ranks called different collectives: {line}") from error
+            if "not supported with Join" in text:
+                raise MismatchError(
+                    f"another rank is in Horovod's join(), while rank {self.rank} waits for it in "
+                    f"hpc_dl's {self.watchdog.describe_call()}. {ONE_JOIN}"
+                ) from error
             if "has been shut down" in text:
                 raise MismatchError(
                     f"another rank ended the program or called shutdown(), while rank {self.rank} "
                     f"waits for it in {self.watchdog.describe_call()}. {REMEDY}"
                 ) from error
             raise
+
+    def watch_for_mixed_join(self) -> None:
+        """End the job if the script's own calls of Horovod deadlock with a ``join()``.
+
+        That takes messages beside Horovod's, so this does nothing without a shared MPI library.
+        """
 
     def note_widening(self) -> None:
         """Log once that bfloat16 is not sent as it is."""

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from hpc_dl.comm.base import warn_once
-from hpc_dl.comm.horovod.base import Binding, OverHorovod, process_sets
+from hpc_dl.comm.horovod.base import ONE_JOIN, Binding, OverHorovod, process_sets
 from hpc_dl.comm.horovod.communicator import HorovodCommunicator
 from hpc_dl.core.stopping.shutdown import at_clean_exit
 
@@ -48,11 +48,8 @@ def make_horovod(framework: str) -> OverHorovod:
     world: OverHorovod = kind(binding, hvd.global_process_set, list(range(hvd.size())))
     at_clean_exit(world.quiesce)  # This runs before Horovod's own exit handler.
     if was_imported and world.size > 1:
-        warn_once(
-            world.rank,
-            f"the script also imports horovod.{framework}. A loop with uneven batches must take "
-            "its optimizer, its collectives and join() from one library, or the job stalls",
-        )
+        warn_once(world.rank, f"the script also imports horovod.{framework}. {ONE_JOIN}")
+        world.watch_for_mixed_join()
     return world
 
 

@@ -33,6 +33,14 @@ class HorovodWithMpi(OverHorovod, MpiCommunicator):
         super().__init__(comm, cuda="stage")
         self._attach(binding, group, ranks, label)
         self._has_all_ranks: bool = self.size == self.hvd.size()
+        # Created on all ranks, although only some of them may have imported Horovod themselves.
+        self._ring = comm.Dup() if label == "world" else None
+
+    def watch_for_mixed_join(self) -> None:
+        from hpc_dl.comm.horovod.mixed_join import MixedJoinCheck
+
+        assert self._ring is not None
+        self.watchdog.add_check(MixedJoinCheck(self, self._ring))
 
     def _uses_horovod(self, flat: Array) -> bool:
         # Horovod shuts down when any rank exits, which a subset of the ranks may outlive.

@@ -16,7 +16,7 @@ import numpy as np
 import torch
 
 from hpc_dl.comm import Op
-from hpc_dl.comm.base import warn_once
+from hpc_dl.comm.base import uninterrupted, warn_once
 from hpc_dl.comm.small_collectives import max_over_ranks
 from hpc_dl.compress import Policy
 from hpc_dl.core.arrays import (
@@ -555,7 +555,8 @@ class BucketReduction(GradientReduction):
         # Until there is a plan, complete gradients are only listed. Some may be frozen by now.
         listed = () if self._planned else set(self._order)
         if not self._planned:
-            self._plan(hooked)
+            with uninterrupted(self._group.comm):
+                self._plan(hooked)
         self._end.end_backward(self._timed_device)
         rest: list[torch.Tensor] = []
         if len(self._moved) < len(self._slots):

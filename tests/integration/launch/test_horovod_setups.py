@@ -1,5 +1,6 @@
 """Joins and mismatches work however Horovod was set up, also beside its own collectives."""
 
+import re
 import subprocess
 import sys
 
@@ -45,6 +46,18 @@ horovod.shutdown()
 SLOW = pytest.mark.slow
 
 
+def run(script, tmp_path):
+    (tmp_path / "train.py").write_text(script)
+    return subprocess.run(
+        [sys.executable, "-m", "hpc_dl.cli", "launch", "-n", "2", "--max-restarts=0", "train.py"],
+        cwd=tmp_path,
+        capture_output=True,
+        text=True,
+        timeout=200,
+        check=False,
+    )
+
+
 @pytest.mark.parametrize(
     "setup",
     [
@@ -57,16 +70,41 @@ SLOW = pytest.mark.slow
     ],
 )
 def test_a_setup(setup, tmp_path):
-    (tmp_path / "train.py").write_text(SCRIPT.format(setup=setup))
-    done = subprocess.run(
-        [sys.executable, "-m", "hpc_dl.cli", "launch", "-n", "2", "--max-restarts=0", "train.py"],
-        cwd=tmp_path,
-        capture_output=True,
-        text=True,
-        timeout=200,
-        check=False,
-    )
+    done = run(SCRIPT.format(setup=setup), tmp_path)
     assert done.returncode == 0, done.stdout + done.stderr
     assert done.stdout.count("mismatch found") == 2
     assert ("Use MPI" in done.stdout) == bool(setup)
     assert done.stderr.count("join() from one library") == 1
+
+
+MIXED_LOOP = """
+import time, torch, horovod.torch as horovod, hpc_dl.torch as hvd
+{setup}
+hvd.init("horovod")
+for step in range(2 + hvd.rank()):
+    if step == 2:
+        time.sleep({pause})
+    {reduces}.allreduce(torch.ones(2), name="loss")
+{joins}.join()
+"""
+
+
+@pytest.mark.parametrize(
+    ("setup", "reduces", "joins"),
+    [
+        ("", "horovod", "hvd"),
+        pytest.param("", "hvd", "horovod", marks=SLOW),
+        pytest.param("horovod.init()", "hvd", "horovod", marks=SLOW),
+    ],
+)
+def test_the_join_of_the_other_library_ends_the_job(setup, reduces, joins, tmp_path):
+    done = run(MIXED_LOOP.format(setup=setup, reduces=reduces, joins=joins, pause=0), tmp_path)
+    assert done.returncode != 0
+    assert re.search(r"in Horovod's \w+\(\).*--as-horovod", done.stderr), done.stderr
+
+
+@SLOW
+@pytest.mark.parametrize("library", ["hvd", "horovod"])
+def test_a_rank_may_wait_long_in_the_join_of_the_same_library(library, tmp_path):
+    done = run(MIXED_LOOP.format(setup="", reduces=library, joins=library, pause=15), tmp_path)
+    assert done.returncode == 0, done.stderr
