@@ -253,7 +253,8 @@ def allreduce_dense(
     def run(*inputs: Any) -> Any:
         types, shapes = [t.dtype for t in inputs], [t.shape for t in inputs]
         if fuses and fusion.is_possible():
-            options, in_place = (group, op, factors), on_device is not None
+            options = (op.value, float(factors.before), float(factors.after))
+            in_place = on_device is not None
             outputs = [fusion.allreduce(inputs[0], options, name, reduce_fused, in_place)]
         elif on_device is not None:
             outputs = on_device.allreduce(group, inputs, op, factors.product, name)

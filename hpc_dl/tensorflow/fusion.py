@@ -4,14 +4,19 @@ The first call adds the collective to the graph, at its place in the program. Ea
 connects its tensor to a free input of the concatenation before that collective, and takes a slice
 of the result. The graph is thus complete after every call, and enters Python once for all of them.
 
-A call starts a new collective if its options or dtype differ from those of the previous call, if
-another collective lies between them, or if its tensor depends on one of the fused results. The rule
-looks at neither timing nor shapes, so ranks that trace the same calls fuse the same ones.
+Consecutive calls form a block. A call starts a new block if another collective precedes it, or if
+its tensor depends on a result of the block. A block has one collective for each dtype and set of
+options, and only a named call adds another. These rules look at neither timing nor shapes, so ranks
+that trace the same calls fuse the same ones.
+
+The ranks may trace the named calls of a block in any order, as they do in a loop over a set. So the
+tensors of a collective are sorted by name, and the collectives of a block by their options.
 """
 
+import bisect
 import os
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import tensorflow as tf
@@ -35,28 +40,31 @@ def is_possible() -> bool:
     # The collective of a process set would separate two calls on its members only.
     if current().process_sets or os.environ.get("HOROVOD_FUSION_THRESHOLD") == "0":
         return False
-    return bool(tf.compat.v1.get_default_graph()._add_control_dependencies)
+    # Only a graph with automatic control dependencies has a program order.
+    return getattr(tf.compat.v1.get_default_graph(), "experimental_acd_manager", None) is not None
 
 
 def allreduce(
     tensor: Any, options: object, name: str | None, reduce: FlatAllReduce, in_place: bool
 ) -> Any:
-    """All-reduce a tensor in the graph's last collective if possible, and otherwise in a new one.
+    """All-reduce a tensor in the graph's last block if possible, and otherwise in a new one.
 
     Args:
-        options: The options of the reduction. Only calls with equal options are fused.
+        options: The options of the reduction. Only calls with equal options are fused. Their
+            ``repr`` must be the same on all ranks.
         in_place: Whether ``reduce`` overwrites its input, which then ends in a `spare_element`.
     """
     host.check_context()
-    graph, key = tf.compat.v1.get_default_graph(), (options, tensor.dtype, in_place)
-    flat, shape = tf.reshape(tensor, [-1]), encode_shapes([tensor])
+    graph = tf.compat.v1.get_default_graph()
+    key = repr((options, tensor.dtype.name, in_place))
+    call = _Call(
+        name or "", key, tf.reshape(tensor, [-1]), encode_shapes([tensor]), size_of(tensor)
+    )
     # Kept on the graph, because it refers to the graph and would keep a weak key alive.
-    fused: _FusedCalls | None = getattr(graph, "_hpc_dl_fused_calls", None)
-    if fused is not None and fused.key == key and fused.accepts(flat, shape):
-        fused.append(flat, shape, name)
-    else:
-        fused = graph._hpc_dl_fused_calls = _FusedCalls(key, flat, shape, name, reduce, in_place)
-    return fused.take(tensor)
+    block: _Block | None = getattr(graph, "_hpc_dl_block", None)
+    if block is None or not block.accepts(call):
+        block = graph._hpc_dl_block = _Block(graph)
+    return reshape_like(block.add(call, reduce, in_place), tensor)
 
 
 def allreduce_by_dtype(
@@ -142,22 +150,36 @@ def spare_element(dtype: Any) -> Any:
     return tf.cast(tf.raw_ops.Empty(shape=[1], dtype=tf.float32, init=True), dtype)
 
 
+class _Call(NamedTuple):
+    """An all-reduce that is being traced."""
+
+    name: str
+    """The name that the script has given, or an empty string."""
+    key: str
+    """The options and the dtype, which are equal for the calls of one collective."""
+    flat: tf.Tensor
+    shape: tf.Tensor
+    size: int | tf.Tensor
+
+
 class _Concatenation:
     """A concatenation of vectors, which can grow after its result has been used."""
 
     def __init__(self, first: Any, tail: Sequence[Any] = ()):
-        self._first, self._tail, self._count = first, tail, 1
+        self._vectors = [_of_unknown_length(first)]
+        self._tail = tail
         self._concat: Any = None
         self.result = _of_unknown_length(tf.concat([first, *tail], 0))
 
-    def append(self, vector: Any) -> None:
-        """Insert a vector before the tail."""
+    def insert(self, index: int, vector: Any) -> None:
+        """Insert a vector before the one at ``index``, or before the tail."""
         if self._concat is None:  # Calls that stay alone do not pay for the free inputs.
             free = [_of_unknown_length(tf.zeros([0], vector.dtype))] * (MAX_CALLS - 1)
-            self._concat = tf.concat([self._first, *free, *self._tail], 0)
+            self._concat = tf.concat([*self._vectors, *free, *self._tail], 0)
             self.result.op._update_input(0, self._concat)
-        self._concat.op._update_input(self._count, vector)
-        self._count += 1
+        self._vectors.insert(index, _of_unknown_length(vector))
+        for position in range(index, len(self._vectors)):
+            self._concat.op._update_input(position, self._vectors[position])
 
 
 def _of_unknown_length(vector: Any) -> Any:
@@ -168,28 +190,56 @@ def _of_unknown_length(vector: Any) -> Any:
 class _FusedCalls:
     """A collective in the graph that is being traced, and the calls that it serves."""
 
-    def __init__(
-        self,
-        key: object,
-        flat: Any,
-        shape: Any,
-        name: str | None,
-        reduce: FlatAllReduce,
-        in_place: bool,
-    ):
-        self.key, self._graph = key, flat.graph
-        self._values = _Concatenation(flat, [spare_element(flat.dtype)] if in_place else [])
-        self._shapes = _Concatenation(shape)
-        names = self._names = [name]
+    def __init__(self, call: _Call, reduce: FlatAllReduce, in_place: bool, after: tf.Operation):
+        """Add the collective for its first call, to run after the operation ``after``."""
+        graph = call.flat.graph
+        tail = [spare_element(call.flat.dtype)] if in_place else []
+        self._values = _Concatenation(call.flat, tail)
+        self._shapes = _Concatenation(call.shape)
+        names: list[str] = []
+        self.names = names
+        #: The offset of each call's result, and the offset after that result.
+        self._begins: list[tf.Tensor] = []
+        self._ends: list[tf.Tensor] = []
 
         def label() -> str | None:
             return ", ".join(name or "unnamed" for name in names) if any(names) else None
 
-        values = tf.stop_gradient(self._values.result)
-        self._seen = self._graph.num_operations()
-        self._reduced = reduce(values, self._shapes.result, label)
-        self._taken: Any = 0
-        #: The operations that run after the collective, and the resources that they use.
+        with tf.control_dependencies([after]):
+            self.first_operation = tf.no_op()
+        graph._hpc_dl_last_call = [self.first_operation]
+        self._reduced = reduce(tf.stop_gradient(self._values.result), self._shapes.result, label)
+        (self.last_operation,) = graph._hpc_dl_last_call
+
+    def add(self, call: _Call) -> tf.Tensor:
+        """Add a call at the place of its name, and return its flat result."""
+        index = bisect.bisect(self.names, call.name)
+        if self.names:
+            self._values.insert(index, call.flat)
+            self._shapes.insert(index, call.shape)
+        previous_end = self._ends[index - 1] if index else tf.zeros([1], tf.int64)
+        begin = tf.identity(previous_end)
+        length = tf.convert_to_tensor([call.size], tf.int64)
+        end = begin + length
+        if index < len(self.names):  # This also moves all later results.
+            self._begins[index].op._update_input(0, end)
+        self.names.insert(index, call.name)
+        self._begins.insert(index, begin)
+        self._ends.insert(index, end)
+        return tf.slice(self._reduced, begin, length)
+
+
+class _Block:
+    """Consecutive all-reduces, none of which depends on the result of another."""
+
+    def __init__(self, graph: tf.Graph):
+        self._graph = graph
+        self._collectives: dict[str, _FusedCalls] = {}
+        self._seen = graph.num_operations()
+        # The collectives run between two marks, which stand for them in the program order.
+        _, self._begun = host.mark_order()
+        self._ending, self._ended = host.mark_order()
+        #: The operations that run within or after the block, and the resources that they use.
         self._later = set(self._new_operations())
         self._read: set[Any] = set()
         self._written = {resource for op in self._later for resource in _resources(op)[1]}
@@ -201,8 +251,13 @@ class _FusedCalls:
         self._seen += len(operations)
         return operations
 
-    def accepts(self, flat: Any, shape: Any) -> bool:
-        """Return whether a tensor can join. If it cannot, no later one may be offered."""
+    def accepts(self, call: _Call) -> bool:
+        """Return whether a call can join. If it cannot, no later one may be offered."""
+        if call.key in self._collectives:
+            if len(self._collectives[call.key].names) == MAX_CALLS:
+                return False
+        elif not call.name:
+            return False
         for op in self._new_operations():
             reads, writes = _resources(op)
             if (reads | writes) & self._counter:
@@ -213,20 +268,29 @@ class _FusedCalls:
                 self._later.add(op)
                 self._read |= reads
                 self._written |= writes
-        return len(self._names) < MAX_CALLS and self._later.isdisjoint([flat.op, shape.op])
+        return self._later.isdisjoint([call.flat.op, call.shape.op])
 
-    def append(self, flat: Any, shape: Any, name: str | None) -> None:
-        """Add a tensor to the collective."""
-        self._values.append(flat)
-        self._shapes.append(shape)
-        self._names.append(name)
+    def add(self, call: _Call, reduce: FlatAllReduce, in_place: bool) -> tf.Tensor:
+        """Add a call to the collective for its options, and return its flat result."""
+        if call.key not in self._collectives:
+            self._add_collective(call, reduce, in_place)
+        return self._collectives[call.key].add(call)
 
-    def take(self, tensor: Any) -> Any:
-        """Return the result for the tensor that was added last."""
-        size = size_of(tensor)
-        begin, length = (tf.convert_to_tensor([n], tf.int64) for n in (self._taken, size))
-        self._taken += size
-        return reshape_like(tf.slice(self._reduced, begin, length), tensor)
+    def _add_collective(self, call: _Call, reduce: FlatAllReduce, in_place: bool) -> None:
+        added = _FusedCalls(call, reduce, in_place, self._begun)
+        self._graph._hpc_dl_last_call = [self._ended]
+        # TensorFlow would run the collectives in the order of tracing.
+        for op in self._new_operations():
+            self._later.add(op)
+            if op.op_def.is_stateful:
+                self._graph.experimental_acd_manager.run_independently(op)
+        for key, other in self._collectives.items():
+            if key < call.key:
+                added.first_operation._add_control_input(other.last_operation)
+            else:
+                other.first_operation._add_control_input(added.last_operation)
+        self._ending._add_control_input(added.last_operation)
+        self._collectives[call.key] = added
 
 
 def _resources(op: Any) -> tuple[set[Any], set[Any]]:

@@ -271,6 +271,22 @@ def _call_counter() -> Any:
 save_when_captured.install(_CallCounter, lambda: _counter)
 
 
+def mark_order() -> tuple[tf.Operation, tf.Operation]:
+    """Take a place in a graph's order like a ``call``, but without entering Python.
+
+    Returns:
+        The first and the last operation of the mark.
+    """
+    count = _read_counter()
+    # TensorFlow keeps a second order, for stateful operations such as the script's py_function.
+    with tf.control_dependencies([count]), tf.device("CPU:0"):
+        stateful = tf.raw_ops.Empty(shape=[1], dtype=tf.float32)
+    with tf.control_dependencies([stateful]):
+        _write_counter(count)
+    (write,) = count.graph._hpc_dl_last_call
+    return count.op, write
+
+
 def _read_counter() -> Any:
     """Read the counter after the graph's previous call has written it."""
     graph = tf.compat.v1.get_default_graph()

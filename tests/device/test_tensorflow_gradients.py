@@ -62,6 +62,20 @@ def test_torch_sees_the_physical_device_and_the_same_memory():
     assert tensor.numpy().tolist() == [2, 4, 6, 8]
 
 
+def test_ranks_may_trace_named_allreduces_in_any_order():
+    calls = {"a": (1, hvd.Sum), "b": (2, hvd.Max), "c": (3, hvd.Sum)}
+
+    @tf.function
+    def run(x):
+        return {
+            name: hvd.allreduce(x[:length] * length, op=op, name=name)
+            for name, (length, op) in sorted(calls.items(), reverse=hvd.rank() == 1)
+        }
+
+    results = {name: x.numpy().tolist() for name, x in run(tf.ones(3) + hvd.rank()).items()}
+    assert results == {"a": [3], "b": [4, 4], "c": [9, 9, 9]}
+
+
 @pytest.fixture
 def exported(monkeypatch):
     """Record the size of each exported tensor. An export waits for the GPU, holding the GIL."""
