@@ -5,11 +5,12 @@ from pathlib import Path
 
 import pytest
 import released_api
+from released.release import VERSIONS
 
 pytestmark = pytest.mark.system
 
 
-RELEASES = ["92707bf", "91a63e8", "9791634", "0.2.0", "0.3.0", "0.4.0"]
+RELEASES = ["92707bf", "91a63e8", "9791634", "0.2.0", *VERSIONS]
 
 
 @pytest.fixture(params=RELEASES)

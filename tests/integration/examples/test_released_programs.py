@@ -19,10 +19,11 @@ from typing import NamedTuple
 import in_turn
 import pytest
 from harness.components import missing
+from released.release import VERSIONS, Release
 
 ROOT = Path(__file__).parents[3]
-#: The commits of the three builds of 0.1.0, and of 0.2.0, 0.3.0 and 0.4.0. Add each new release.
-RELEASES = ("92707bf", "91a63e8", "9791634", "bff4649", "fe2643d", "3741f83d")
+#: The commits of the three builds of 0.1.0, of 0.2.0, and of the releases in tests/released.
+RELEASES = ("92707bf", "91a63e8", "9791634", "bff4649", *(Release.read(v).commit for v in VERSIONS))
 #: Seconds for a launch, in which some thirty programs may run in turn.
 TIMEOUT = 900
 
