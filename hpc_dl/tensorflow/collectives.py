@@ -15,7 +15,7 @@ from hpc_dl.comm import Op
 from hpc_dl.comm.mailbox import PeerFailedError
 from hpc_dl.comm.protocol import Array
 from hpc_dl.core.arrays import gpu_type
-from hpc_dl.errors import UnsupportedError
+from hpc_dl.errors import OptionError, UnsupportedError
 from hpc_dl.sync.options import HorovodCompressor
 from hpc_dl.tensorflow import fusion, horovod_ops, host
 from hpc_dl.tensorflow.compression import Compression, find_compressor
@@ -25,7 +25,7 @@ from hpc_dl.tensorflow.tensor_types import (
     TensorLike,
     TensorOrSlices,
 )
-from hpc_dl.world import ProcessSet, global_process_set
+from hpc_dl.world import Group, ProcessSet, global_process_set
 from hpc_dl.world import collectives as shared
 from hpc_dl.world.collectives import (
     GradientCollectives,
@@ -78,6 +78,14 @@ def why_not_on_device(comm: Any) -> str:
     )
 
 
+def _group_of(process_set: ProcessSet) -> Group:
+    """Return the group of a process set. Outside the set, raise the type that Horovod raises."""
+    try:
+        return process_set.group()
+    except OptionError as error:
+        raise host.as_tensorflow(error) from None
+
+
 def _choose_call(
     process_set: ProcessSet, tensors: Sequence[Any], name: str | None = None
 ) -> Callable[..., list[Any]]:
@@ -85,7 +93,7 @@ def _choose_call(
 
     The called function must accept both arrays and torch tensors.
     """
-    on_device = find_device_operations(process_set.group().comm, tensors)
+    on_device = find_device_operations(_group_of(process_set).comm, tensors)
     if on_device is None:
         return partial(host.call, process_set=process_set, name=name)
     call: Callable[..., list[Any]] = on_device.call
@@ -205,7 +213,7 @@ def allreduce_dense(
     """All-reduce dense tensors. The gradient of a sum, an average or Adasum takes the same op."""
     if not tensors:
         return []
-    group = process_set.group()
+    group = _group_of(process_set)
 
     def gradient(*upstream: Any) -> list[Any]:
         _record_gradient(process_set)
