@@ -47,6 +47,7 @@ from hpc_dl.checkpoint.tracked import TrackedObjects
 from hpc_dl.checkpoint.unsaved_state import UnsavedHistory
 from hpc_dl.core.arrays.gpus import refuse_capture
 from hpc_dl.core.step_clock import clock
+from hpc_dl.core.sweep_task import current_task
 from hpc_dl.errors import CheckpointError, OptionError, TooFewRanksError
 from hpc_dl.observe.divergence import Divergence, Rollback
 from hpc_dl.world import current
@@ -162,8 +163,9 @@ class Checkpointer:
             # The rehearsal copies this one directory after a save, which must then be complete.
             root = self._rehearsal.directory(root)
             node_local, redundancy, async_save = None, None, False
-        if isinstance(membership, FixedRanks):  # A sweep is never elastic.
-            root = own_directory(root, group.comm)
+        if isinstance(membership, FixedRanks) and current_task():  # A sweep is never elastic.
+            with group.operation("checkpoint", "sweep"):
+                root = own_directory(root, group.comm)
         folder = CheckpointDirectory(root, node_local, redundancy)
         self.monitor = monitor = DivergenceMonitor(
             tracked.named_parameters,

@@ -12,12 +12,11 @@ from hpc_dl.checkpoint.stop import StopWatcher
 from hpc_dl.checkpoint.tracked import TrackedObjects
 from hpc_dl.checkpoint.writer import Writer
 from hpc_dl.comm import Communicator
-from hpc_dl.comm.base import uninterrupted
 from hpc_dl.comm.mailbox import PeerFailedError
 from hpc_dl.core.step_clock import clock
 from hpc_dl.errors import CheckpointError, HpcDlError, OptionError
 from hpc_dl.observe import edits
-from hpc_dl.world import CallSignature, Group
+from hpc_dl.world import Group
 
 log = logging.getLogger("hpc_dl.checkpoint")
 
@@ -92,9 +91,7 @@ class SaveSession:
                 self._rollbacks.load(destination.ranks)
             return destination
 
-        with uninterrupted(self.group.comm):
-            if not self.group.is_elastic:  # There, `membership` brings the ranks together.
-                self.group.agree(CallSignature("checkpoint", "open"))
+        with self.group.operation("checkpoint", "open"):
             destination = self.membership.open(open_with)
         # Assigned last, so that the next call retries after an error.
         self.ranks = destination.ranks

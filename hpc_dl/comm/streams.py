@@ -2,7 +2,8 @@
 
 NCCL hangs unless all ranks issue their collectives in the same order, across all communicators of a
 device. A background thread cannot guarantee that order against the script's own process groups, so
-device collectives are issued in program order by the thread that asks for them, as in DDP.
+device collectives are issued in program order by the thread that asks for them, as in DDP. The one
+exception is a named call that the ranks have started in different orders (``defer_on_device``).
 """
 
 import functools
@@ -178,6 +179,8 @@ class StreamWork:
 
     def __init__(self, work: Work, module: Any, complete: Any, index: int | None = None):
         self._work, self._module, self._complete, self._index = work, module, complete, index
+        self.is_awaited = False
+        """Whether ``wait`` has been called, which may be long before the device is done."""
 
     def done(self) -> bool:
         return self._work.done() and bool(self._complete.query())
@@ -185,6 +188,7 @@ class StreamWork:
     def wait(self) -> Any:
         """Make the current stream, not the host, wait for the result, and return it."""
         result = self._work.wait()
+        self.is_awaited = True
         stream = self._module.current_stream(self._index)
         self._complete.wait(stream)
         for x in result if isinstance(result, list) else [result]:

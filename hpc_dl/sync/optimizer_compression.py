@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from hpc_dl.comm import Op
-from hpc_dl.comm.base import warn_once
+from hpc_dl.comm.base import uninterrupted, warn_once
 from hpc_dl.comm.protocol import Array
 from hpc_dl.compress import Policy, Scheme, Sparsifier, Unit
 from hpc_dl.core.arrays import Parameter, from_host
@@ -229,12 +229,15 @@ class OptimizerCompression:
             op, scale: The operation and factor with which they were reduced.
         """
         names = [name for name in results if name in self._pending and is_finite(results[name])]
-        if not (names and self._group.none_joined()):
+        if not names:
             return
-        for name in names:
-            residual = residual_or_zeros(self._unattached.pop(name, {}), results[name])
-            self._group.comm.allreduce(residual, op, scale)
-            add_residual(results[name], residual)
+        with uninterrupted(self._group.comm):
+            if not self._group.none_joined():
+                return
+            for name in names:
+                residual = residual_or_zeros(self._unattached.pop(name, {}), results[name])
+                self._group.comm.allreduce(residual, op, scale)
+                add_residual(results[name], residual)
         self._pending.difference_update(names)
 
     def _find_pending(self, names: list[str]) -> None:

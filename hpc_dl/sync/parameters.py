@@ -118,10 +118,11 @@ class DeferredReplicaGuard:
         Raises:
             ReplicaDivergenceError: On all ranks; names the first parameter that differs.
         """
-        if not self._group.none_joined():
-            return
         try:
-            check_replicas(self._group.comm, named, self._steps)
+            with uninterrupted(self._group.comm):
+                if not self._group.none_joined():
+                    return
+                check_replicas(self._group.comm, named, self._steps)
             self._was_equal = True
         except ReplicaDivergenceError:
             if not self._awaits_broadcast or self._was_equal or self._steps >= BROADCAST_STEPS:

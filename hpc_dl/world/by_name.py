@@ -13,7 +13,9 @@ proves a deadlock. ``Group`` imports this module at its first disagreement.
 import json
 import threading
 import time
+from collections import defaultdict
 from collections.abc import Callable
+from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -24,7 +26,7 @@ from hpc_dl.comm.base import BaseCommunicator
 from hpc_dl.comm.protocol import Array
 from hpc_dl.comm.queue import completed
 from hpc_dl.comm.streams import defer_on_device
-from hpc_dl.errors import HpcDlError
+from hpc_dl.errors import HpcDlError, MismatchError
 from hpc_dl.world import mismatch
 from hpc_dl.world.calls import CallSignature, Role, broadcast_bytes, hash_of, is_level, parse_call
 
@@ -91,13 +93,24 @@ class ParkedCall:
         return self._work.wait()
 
 
+@dataclass
+class _Callers:
+    """The ranks that have parked a call, with one array for each agreement."""
+
+    count: int = 0
+    parts: list[Array] = field(default_factory=list)
+
+    def ranks(self) -> Array:
+        return np.concatenate(self.parts)
+
+
 class ParkedCalls:
     """The parked calls of a group. Its methods that communicate run within ``comm.run``."""
 
     def __init__(self, group: "Group"):
         self.comm = group.comm
         self._group = group
-        self._callers: dict[int, Array] = {}
+        self._callers: dict[int, _Callers] = defaultdict(_Callers)
         """The ranks that have parked each call, by its hash. This is equal on all ranks."""
         self._own: dict[int, ParkedCall] = {}
         self._own_names: set[tuple[str, str]] = set()
@@ -156,7 +169,15 @@ class ParkedCalls:
         self._seconds_polled += min(now - self._last_poll, _MAX_SECONDS_PER_POLL)
         self._last_poll = now
         role = Role.POLLS if self._seconds_polled < timeout else Role.WAITS
-        self._take_part(role, call)
+        try:
+            self._take_part(role, call)
+        except MismatchError as error:
+            if timeout:
+                error.add_note(
+                    f"This rank counts as blocked because it has polled, or waited in a second "
+                    f"thread, for {timeout:g} s while no rank started a call."
+                )
+            raise
         # A rank that keeps waiting must not poll in between, or a deadlock would go unnoticed.
         is_blocked = timeout == 0 and hash_of(call) in self._own
         if not is_blocked:
@@ -217,28 +238,31 @@ class ParkedCalls:
 
     def _add_callers(self, ranks: Array, hashes: Array) -> None:
         # Python loops over the distinct calls, and not over the ranks.
-        order = np.argsort(hashes, kind="stable")
-        distinct, starts = np.unique(hashes[order], return_index=True)
-        groups = np.split(ranks[order], starts[1:])
-        for call_hash, callers in zip(distinct.tolist(), groups, strict=True):
-            earlier = self._callers.get(call_hash, callers[:0])
-            self._callers[call_hash] = np.concatenate([earlier, callers])
+        by_hash = ranks[np.argsort(hashes, kind="stable")]
+        distinct, counts = np.unique(hashes, return_counts=True)
+        start = 0
+        for call_hash, count in zip(distinct.tolist(), counts.tolist(), strict=True):
+            callers = self._callers[call_hash]
+            callers.count += count
+            callers.parts.append(by_hash[start : start + count])
+            start += count
             self._unchecked.add(call_hash)
 
     def _complete_calls(self, has_joined: Array) -> list[int]:
         """Return the calls that every rank has made unless it has joined, in a common order."""
-        needed = np.count_nonzero(~has_joined)
+        needed = int(np.count_nonzero(~has_joined))
         # A rank that joins may complete any call.
-        candidates = sorted(self._callers if has_joined.any() else self._unchecked)
+        candidates = self._callers if has_joined.any() else self._unchecked
+        complete = []
+        for call_hash in candidates:
+            callers = self._callers[call_hash]
+            if callers.count >= needed and (~has_joined[callers.ranks()]).sum() == needed:
+                complete.append(call_hash)
         self._unchecked.clear()
-        return [
-            call_hash
-            for call_hash in candidates
-            if np.count_nonzero(~has_joined[self._callers[call_hash]]) == needed
-        ]
+        return sorted(complete)
 
     def _run(self, call_hash: int) -> None:
-        callers = self._callers.pop(call_hash)
+        callers = self._callers.pop(call_hash).ranks()
         parked = self._own.get(call_hash)
         if len(callers) < self.comm.size:
             self._group.include_joined(None if parked is None else parked.call, int(callers[0]))
@@ -251,7 +275,7 @@ class ParkedCalls:
         """Return the error for a deadlock. Collective."""
         has_parked = np.zeros(len(roles), bool)
         for callers in self._callers.values():
-            has_parked[callers] = True
+            has_parked[callers.ranks()] = True
         waiting = np.flatnonzero(has_parked & (roles == Role.WAITS))
         waiting_rank = int(waiting[0]) if len(waiting) else None
         if waiting_rank is not None:

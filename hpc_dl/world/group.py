@@ -6,13 +6,14 @@ agreement. If the hashes differ, named calls are parked until all ranks have mad
 of batches and called ``join()`` take part in the others' calls with zeros or empty arrays.
 """
 
+import contextlib
 import functools
 import json
 import pickle
 import threading
 import time
 import weakref
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar, cast, runtime_checkable
 
 import numpy as np
@@ -22,7 +23,7 @@ from hpc_dl.comm.base import BaseCommunicator, uninterrupted
 from hpc_dl.comm.mailbox import PeerFailedError
 from hpc_dl.comm.protocol import Array, Elastic, with_current_names
 from hpc_dl.comm.small_collectives import differs_across_ranks, prefers_allgather
-from hpc_dl.comm.streams import has_device_streams, submit_on_device
+from hpc_dl.comm.streams import StreamWork, has_device_streams, submit_on_device
 from hpc_dl.core.step_clock import clock
 from hpc_dl.errors import MismatchError, OptionError, RanksJoinedError, UnsupportedError
 from hpc_dl.world.calls import (
@@ -188,7 +189,8 @@ class Group:
         """
         if given is not None:
             before = self._pending.get((what, given))
-            is_running = before is not None and not before.done()
+            is_awaited = isinstance(before, StreamWork) and before.is_awaited
+            is_running = before is not None and not is_awaited and not before.done()
             if is_running or (self._parked is not None and self._parked.has_name(what, given)):
                 raise OptionError(
                     f"{what} {given!r} is still under way; synchronize() its handle first, or give "
@@ -348,6 +350,18 @@ class Group:
         if self.elastic is None:
             return self.comm.run(lambda: self._agree(call))
         return self.elastic.complete(lambda: self._agree(call))
+
+    @contextlib.contextmanager
+    def operation(self, what: str, name: str) -> Iterator[None]:
+        """Return a context in which all ranks may use the communicator directly. Collective.
+
+        It begins with an agreement, because some ranks may still be starting named calls. Elastic
+        groups have no such calls, and need none.
+        """
+        with uninterrupted(self.comm):
+            if not self.is_elastic:
+                self.agree(CallSignature(what, name))
+            yield
 
     def skip_agreement(self, label: str) -> bool:
         """Return whether the next device collective of an agreed step needs no agreement.

@@ -19,7 +19,7 @@ from hpc_dl.core.dynamo import inlined
 from hpc_dl.core.launcher_env import mark_rank
 from hpc_dl.core.lazy import is_instance
 from hpc_dl.core.stopping.shutdown import at_clean_exit
-from hpc_dl.errors import NotInitializedError, OptionError
+from hpc_dl.errors import Interrupted, NotInitializedError, OptionError
 from hpc_dl.world.group import Group
 
 if TYPE_CHECKING:
@@ -85,6 +85,8 @@ class World:
             return
         while self.unfinished:
             self.unfinished.pop(min(self.unfinished))()
+        if Interrupted.raised:  # The ranks have stopped midway, and need no more results.
+            return
         self.group.finish()
         for process_set in self.process_sets.values():
             if process_set._group is not None:

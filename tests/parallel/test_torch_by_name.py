@@ -43,6 +43,12 @@ def start_sum(name, device):
     return hvd.allreduce_async_(x, name=name, op=hvd.Sum)
 
 
+def meet_on_nccl():
+    """Release a rank that is starting a call, as limits.md asks before a restore or a save."""
+    if current().comm.has_device_streams:
+        hvd.barrier()
+
+
 def train(device, directory, steps, at_place=lambda step: None):
     """Train with checkpoints, and call ``at_place`` between all calls and within backward."""
     net = model(torch.float32, device=device)
@@ -56,6 +62,7 @@ def train(device, directory, steps, at_place=lambda step: None):
     at_place(step)
     with Checkpointer(directory).track(model=net, optimizer=optimizer) as checkpoint:
         at_place(step)
+        meet_on_nccl()
         checkpoint.restore()
         for step in range(1, steps + 1):
             optimizer.zero_grad()
@@ -66,6 +73,7 @@ def train(device, directory, steps, at_place=lambda step: None):
             at_place(step)
             checkpoint.step(step)
         at_place(step)
+        meet_on_nccl()
         checkpoint.save(steps)
         at_place(step)
     return net
@@ -117,6 +125,10 @@ def test_an_optimizer_of_the_scripts_own_equals_one_process(device):
 
 @pytest.mark.parametrize("first_step", [0, 4], ids=["from the start", "between skipped buckets"])
 def test_calls_at_any_place_leave_training_unchanged(first_step, device, tmp_path, monkeypatch):
+    if first_step and torch.device(device).type == "sim":
+        pytest.skip(
+            "Unlike NCCL, the simulator blocks the host until all ranks have sent a bucket."
+        )
     monkeypatch.setattr("hpc_dl.world.by_name.IDLE_SECONDS", 0.001)
     directory = hvd.broadcast_object(tmp_path)
     expected = train(device, directory / "alone", 7)
@@ -138,6 +150,14 @@ def test_calls_at_any_place_leave_training_unchanged(first_step, device, tmp_pat
     handles += [start_sum(name, device) for name in names]
     assert [hvd.synchronize(handle).tolist() for handle in handles] == [[total()] * 3] * 20
     assert furthest(net, expected) == 0
+
+
+def test_a_name_is_free_after_synchronize_although_the_device_lags_behind(device):
+    handles = []
+    for _ in range(3):
+        handles.append(start_sum("loss", device))
+        result = hvd.synchronize(handles[-1])
+    assert result.tolist() == [total()] * 3
 
 
 def test_a_parked_call_keeps_the_inference_mode_of_its_caller(device):

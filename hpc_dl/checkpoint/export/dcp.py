@@ -240,7 +240,9 @@ def load_dcp(folder: str | Path, **things: object) -> None:
         elif isinstance(part, HasNames):
             own, state = set(part.names()), uncompiled_keys(state)
             known = np.array([key in own for key in state], np.int32)
-            known = job_group().comm.allreduce(known)  # Other stages may have the rest.
+            group = job_group()
+            with group.operation("checkpoint", "load_dcp"):
+                known = group.comm.allreduce(known)  # Other stages may have the rest.
             unknown = {key for key, ranks in zip(state, known, strict=True) if not ranks}
             part.load({key: x for key, x in state.items() if key in own or key in unknown})
         else:

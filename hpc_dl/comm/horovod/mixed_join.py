@@ -52,7 +52,8 @@ class MixedJoinCheck:
         if MPI.Is_finalized():
             return ""
         call = self._watchdog.agreeing_on
-        if call is not None and waited >= _CHECKS and self._sending.Test():
+        is_stuck = call is not None and waited >= _CHECKS and _main_thread_waits_here()
+        if is_stuck and self._sending.Test():
             tag = _Notice.IN_JOIN if call.what == "join" else _Notice.IN_COLLECTIVE
             self._sending = self._ring.Isend(self._empty, self._next, tag)
 
@@ -90,11 +91,21 @@ class MixedJoinCheck:
         )
 
 
+def _main_frames() -> list[tuple[str, FrameType]]:
+    """Return the frames of the main thread with the names of their modules, outermost first."""
+    main = other_frames().get(threading.main_thread().ident or 0)
+    return [(frame.f_globals.get("__name__", ""), frame) for frame in reversed(frame_chain(main))]
+
+
+def _main_thread_waits_here() -> bool:
+    """Return False if the collective is asynchronous, and the script goes on meanwhile."""
+    packages = ("hpc_dl.comm.", "hpc_dl.tensorflow.")
+    return any(module.startswith(packages) for module, _ in _main_frames())
+
+
 def _direct_call_of_horovod() -> FrameType | None:
     """Return the frame of the collective of Horovod that the main thread is in, if there is one."""
-    main = other_frames().get(threading.main_thread().ident or 0)
-    for frame in reversed(frame_chain(main)):
-        module = frame.f_globals.get("__name__", "")
+    for module, frame in _main_frames():
         if module.startswith("hpc_dl.comm."):
             return None
         if module in ("horovod.torch.mpi_ops", "horovod.tensorflow.mpi_ops"):

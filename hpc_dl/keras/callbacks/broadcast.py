@@ -115,7 +115,9 @@ class BroadcastGlobalVariablesCallback(ModelCallback):
         variables = self.model.trainable_variables
         shared = [v for v in variables if v not in self._local and id(v) not in others]
         named = [(variable_path(v), to_numpy(v)) for v in shared]
-        check_replicas(global_process_set.group().comm, named, f"epoch {epoch + 1}")
+        group = global_process_set.group()
+        with group.operation("fit", "replica guard"):
+            check_replicas(group.comm, named, f"epoch {epoch + 1}")
 
     def _build_and_broadcast(self, data: Any) -> None:
         """Build the model if necessary, and broadcast it if that succeeds on all ranks.

@@ -289,7 +289,8 @@ class FitCoordinator(Callback):
     def _compare_weights(self, when: str) -> None:
         assert self._group is not None
         named = [pair for d in self._distributions for pair in d.replicated()]
-        check_replicas(self._group.comm, ((name, to_numpy(v)) for name, v in named), when)
+        with self._group.operation("fit", "replica guard"):
+            check_replicas(self._group.comm, ((name, to_numpy(v)) for name, v in named), when)
 
     def _warn(self, what: str) -> None:
         """Warn once, on one rank, that a callback has made different decisions across ranks."""

@@ -203,8 +203,8 @@ class _Commands:
         self._paths_by_name: Dict[str, List[str]] = {}
         for path in snapshot.files:
             self._paths_by_name.setdefault(os.path.basename(path), []).append(path)
-        #: The state and the tally of each file that a running command names.
-        self._before: Dict[str, Tuple[str, str]] = {}
+        #: The state and the tally of each file, once for each running command that names it.
+        self._before: Dict[str, List[Tuple[str, str]]] = {}
         self._reported: Set[str] = set()
         self._watches_subprocess = False
 
@@ -217,7 +217,7 @@ class _Commands:
                 if not manifest.stamp(tally):
                     os.makedirs(os.path.dirname(tally), exist_ok=True)
                     io.FileIO(tally, "a").close()
-                self._before[path] = self._look_at(path)
+                self._before.setdefault(path, []).append(self._look_at(path))
         except OSError:  # The command must run all the same. Reading a changed file then warns.
             return False
         return bool(paths)
@@ -228,8 +228,10 @@ class _Commands:
             return
         try:
             for path in self._files_of(command):
+                if not self._before.get(path):
+                    continue
                 state, tally = self._look_at(path)
-                former_state, former_tally = self._before.pop(path, (state, tally))
+                former_state, former_tally = self._before[path].pop()
                 if state != former_state and tally == former_tally:
                     self._claim(path)
         except OSError:  # As in `begin`.

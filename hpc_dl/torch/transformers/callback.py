@@ -179,9 +179,12 @@ class CheckpointCallback(TrainerCallback):
         """Start watching for divergence and for stop signals."""
         if (task := current_task()) is not None:  # Fail now, rather than at the first save.
             path = Path(real_path(folder))
-            RanksOverCollectives(current().comm).run_on_all_ranks(
-                f"opening {folder}", lambda: None, lambda _: task.check(path, "save in", claim=True)
-            )
+            with current().group.operation("checkpoint", "sweep"):
+                RanksOverCollectives(current().comm).run_on_all_ranks(
+                    f"opening {folder}",
+                    lambda: None,
+                    lambda _: task.check(path, "save in", claim=True),
+                )
         check_owner(folder)
         self._monitor = DivergenceMonitor(
             lambda: self._trainer.model.named_parameters(),
@@ -193,7 +196,8 @@ class CheckpointCallback(TrainerCallback):
         )
         self._rollbacks = RollbackLog(folder, self._monitor)
         if self._policy.acts:
-            self._rollbacks.load(RanksOverCollectives(current().comm))
+            with current().group.operation("checkpoint", "open"):
+                self._rollbacks.load(RanksOverCollectives(current().comm))
         deadline = hvd.broadcast_object(find_deadline(time.time()) if hvd.rank() == 0 else None)
         self._watcher = StopWatcher(deadline).__enter__()
 

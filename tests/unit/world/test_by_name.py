@@ -13,7 +13,7 @@ from waiting import wait_until
 
 from hpc_dl import world
 from hpc_dl.comm import Op
-from hpc_dl.errors import MismatchError, OptionError, RanksJoinedError
+from hpc_dl.errors import Interrupted, MismatchError, OptionError, RanksJoinedError
 from hpc_dl.testing import run_threads
 from hpc_dl.world import CallSignature, by_name, collectives, global_process_set
 
@@ -210,6 +210,49 @@ def test_no_poll_comes_between_an_agreement_and_the_collectives_that_it_covers(m
         assert (handle or start_sum("a")).wait() == 2
 
     run(2, main)
+
+
+def test_a_job_that_stops_after_a_save_drops_its_parked_calls(monkeypatch):
+    monkeypatch.setattr(Interrupted, "raised", True)
+
+    def main(rank):
+        if rank == 0:
+            start_sum("a")
+        world.current().group.agree(CallSignature("checkpoint", "close"))
+        world.shutdown()
+        return world.is_initialized()
+
+    assert run(2, main) == [False, False]
+
+
+@pytest.mark.parametrize("places", [(0, 3), (1, 2), (3, 0, 1), (2, 2, 0)])
+def test_the_first_disorder_between_skipped_buckets_keeps_one_order_on_the_device(places):
+    def main(rank):
+        group = world.current().group
+        group.comm.has_device_streams = True
+        issued = []
+
+        def step(place):
+            for number in range(4):
+                if number == 0 or not group.skip_agreement("bucket"):
+                    group.agree(CallSignature("reduce", "bucket"))
+                issued.append(number)
+                if number == place:
+                    call = CallSignature("allreduce", "norm")
+                    handle = group.start_for_script(call, lambda: issued.append("norm"))
+            if place is not None:
+                handle.wait()
+
+        step(None)
+        step(None)
+        assert group.calls == 4 + 1
+        step(places[rank])
+        step(places[rank - 1])
+        return issued
+
+    first, *others = run(len(places), main)
+    assert first.count("norm") == 2
+    assert all(issued == first for issued in others)
 
 
 def sum_in(group, name):
