@@ -6,10 +6,32 @@ stay active: they take turns to reduce, after backward.
 """
 
 import weakref
+from collections.abc import Sequence
+from typing import Protocol
 
 from hpc_dl.comm import Op
 from hpc_dl.errors import HpcDlError
-from hpc_dl.torch.sync.synchronizer import GradientSynchronizer
+from hpc_dl.sync.options import GradientOptions
+from hpc_dl.torch.parameters import NamedParameters
+
+
+class Synchronizer(Protocol):
+    """The members of ``GradientSynchronizer`` that decide and transfer ownership."""
+
+    named: NamedParameters
+    options: GradientOptions
+    passes: int
+
+    @property
+    def sharded(self) -> object: ...
+    @property
+    def combines(self) -> bool: ...
+    @property
+    def counts_samples(self) -> bool: ...
+    def ownership(self) -> "Ownership": ...
+    def has_gradients(self) -> bool: ...
+    def finish_reduction(self) -> object: ...
+    def release_gradients(self) -> None: ...
 
 
 class Ownership:
@@ -18,16 +40,16 @@ class Ownership:
     All references are weak, so deleting an optimizer ends its claim.
     """
 
-    def __init__(self, synchronizer: GradientSynchronizer):
+    def __init__(self, synchronizer: Synchronizer):
         self._reference = weakref.ref(synchronizer)
         self._claimant: weakref.ref[object] | None = None
-        self.others = weakref.WeakSet[GradientSynchronizer]()
+        self.others = weakref.WeakSet[Synchronizer]()
         """The synchronizers that have some of the same parameters."""
         self.takes_turns = False
         """Whether no gradient is sent during backward, because another synchronizer reads it."""
 
     @property
-    def _synchronizer(self) -> GradientSynchronizer:
+    def _synchronizer(self) -> Synchronizer:
         synchronizer = self._reference()
         assert synchronizer is not None
         return synchronizer
@@ -37,7 +59,7 @@ class Ownership:
         """The synchronizer, or the optimizer with a strategy, that has suspended this one."""
         return None if self._claimant is None else self._claimant()
 
-    def share_with(self, others: list[GradientSynchronizer]) -> None:
+    def share_with(self, others: Sequence[Synchronizer]) -> None:
         """Replace the synchronizers that have some of the same parameters, and claim those."""
         for other in self.others:
             other.ownership().others.discard(self._synchronizer)
@@ -86,7 +108,7 @@ class Ownership:
         if claimant is None:
             return
         if self._synchronizer.combines:
-            other = claimant if isinstance(claimant, GradientSynchronizer) else None
+            other = claimant if isinstance(claimant, type(self._synchronizer)) else None
             if other is not None and _average_alike(self._synchronizer, other):
                 if other.ownership().claimant is None:
                     other.finish_reduction()  # It may have late gradients.
@@ -101,7 +123,7 @@ class Ownership:
         self.claim()
 
 
-def _average_alike(one: GradientSynchronizer, other: GradientSynchronizer) -> bool:
+def _average_alike(one: Synchronizer, other: Synchronizer) -> bool:
     """Return whether either synchronizer may reduce gradients again after the other."""
     return (
         one.passes == other.passes
