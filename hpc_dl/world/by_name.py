@@ -17,23 +17,29 @@ from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 import numpy as np
 
-from hpc_dl.comm import Work
+from hpc_dl.comm import Communicator, Work
 from hpc_dl.comm.base import BaseCommunicator
 from hpc_dl.comm.protocol import Array
 from hpc_dl.comm.queue import completed
 from hpc_dl.comm.streams import defer_on_device
 from hpc_dl.errors import HpcDlError, MismatchError
 from hpc_dl.world import mismatch
-from hpc_dl.world.calls import CallSignature, Role, broadcast_bytes, hash_of, is_level, parse_call
+from hpc_dl.world.calls import (
+    CallOrder,
+    CallSignature,
+    Role,
+    broadcast_bytes,
+    hash_of,
+    is_level,
+    parse_call,
+)
 
 if TYPE_CHECKING:
     import torch
-
-    from hpc_dl.world.group import Group
 
 #: Seconds for which a rank may poll in vain before it counts as blocked.
 POLL_TIMEOUT = 10.0
@@ -45,6 +51,19 @@ IDLE_SECONDS = 0.1
 _MAX_SECONDS_PER_POLL = 1.0
 _THREAD_PAUSE = 1e-3
 _SHUTDOWN = CallSignature("shutdown", "end of the program")
+
+
+class Agreements(Protocol):
+    """The members of ``Group`` through which parked calls take part in its agreements."""
+
+    comm: Communicator
+    order: CallOrder
+    thread: threading.Thread
+
+    def compare(self, role: Role, call: CallSignature) -> Array | None: ...
+    def include_joined(self, call: CallSignature | None, root: int) -> None: ...
+    def refuse_nested(self, call: CallSignature) -> None: ...
+    def forget_disagreement(self) -> None: ...
 
 
 class ParkedCall:
@@ -107,7 +126,7 @@ class _Callers:
 class ParkedCalls:
     """The parked calls of a group. Its methods that communicate run within ``comm.run``."""
 
-    def __init__(self, group: "Group"):
+    def __init__(self, group: Agreements):
         self.comm = group.comm
         self._group = group
         self._callers: dict[int, _Callers] = defaultdict(_Callers)

@@ -192,6 +192,11 @@ class CallOrder:
         self._learning = label
         return False
 
+    @property
+    def expects_more(self) -> bool:
+        """Whether a rank at this position may issue its next collective without an agreement."""
+        return (self._anchor, self.position) in self._expected
+
     def agreed(self, call: CallSignature) -> None:
         """Record an agreement in which every rank made ``call``."""
         if self.is_suspended:

@@ -9,6 +9,7 @@ of batches and called ``join()`` take part in the others' calls with zeros or em
 import contextlib
 import functools
 import json
+import logging
 import pickle
 import threading
 import time
@@ -48,6 +49,11 @@ if TYPE_CHECKING:
     from hpc_dl.world.by_name import ParkedCalls
 
 T = TypeVar("T")
+
+log = logging.getLogger("hpc_dl")
+
+#: Seconds after which a named call between two skipped agreements is reported.
+OVERTAKEN_SECONDS = 30.0
 
 
 def as_elastic(comm: Communicator | None) -> "ElasticCommunicator | None":
@@ -120,6 +126,27 @@ class _NamedWork:
 
     def wait(self) -> Any:
         return _result_of(self._offer.wait())
+
+
+@contextlib.contextmanager
+def _warning_if_overtaken(rank: int, call: CallSignature) -> Iterator[None]:
+    """Name the remedy if the agreement on a named call between two buckets does not end.
+
+    Other ranks may have sent the next bucket, and wait for it. This rank cannot send it too,
+    because they may as well be late, and need the result of the call before that bucket.
+    """
+    message = (
+        f"rank {rank} has waited {OVERTAKEN_SECONDS:g} s to start {call.describe()} between two "
+        "collectives of a step. Ranks that start it later may be waiting for the second one. "
+        "Start the call before backward() or after step(), or at the same place on all ranks"
+    )
+    timer = threading.Timer(OVERTAKEN_SECONDS, log.warning, ["%s", message])
+    timer.daemon = True
+    timer.start()
+    try:
+        yield
+    finally:
+        timer.cancel()
 
 
 class Group:
@@ -519,7 +546,11 @@ class Group:
         self.calls += 1
         if self._parked is not None:
             self._parked.wait_for_previous(call)
-        rows = self.compare(Role.OFFERS, call)
+        if self.order.expects_more:
+            with _warning_if_overtaken(self.comm.rank, call):
+                rows = self.compare(Role.OFFERS, call)
+        else:
+            rows = self.compare(Role.OFFERS, call)
         if rows is None:
             return make()
         table = self._parked_calls()

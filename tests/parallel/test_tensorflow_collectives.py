@@ -344,6 +344,34 @@ def test_a_graph_fuses_consecutive_allreduces(program, counts, sent, monkeypatch
             np.testing.assert_array_equal(result, value, strict=True)
 
 
+@pytest.mark.parametrize("seed", range(3))
+def test_ranks_may_trace_named_allreduces_in_any_order(seed, sent):
+    def program(x, order):
+        calls = {
+            "loss": (x[0, 0], hvd.Average),
+            "rows": (tf.boolean_mask(x, x[:, 0] >= 0), hvd.Average),
+            "row": (x[1], hvd.Average),
+            "peak": (x, hvd.Max),
+            "seen": (tf.cast(x[2], tf.int64), hvd.Sum),
+            "correct": (tf.cast(x[3], tf.int64), hvd.Sum),
+        }
+        results = {"before": hvd.broadcast(x, 0)}
+        for name in order(sorted(calls)):
+            tensor, op = calls[name]
+            results[name] = hvd.allreduce(tensor, op=op, name=name)
+        return results | {"after": hvd.allgather(x)}
+
+    def shuffled(names):
+        return np.random.default_rng([seed, hvd.rank()]).permutation(names).tolist()
+
+    expected = program(mine(), sorted)
+    sent.clear()
+    results = tf.function(program, autograph=False)(mine(), shuffled)
+    assert sorted(sent) == [1, 2, 3]
+    for name, value in expected.items():
+        np.testing.assert_array_equal(results[name], value, strict=True)
+
+
 def test_collectives_in_conditionals_and_loops_are_differentiable():
 
     def program(x):
@@ -517,6 +545,20 @@ def test_a_process_set():
                 hvd.allreduce(mine(), process_set=most)
     finally:
         hvd.remove_process_set(most)
+
+
+@pytest.mark.parametrize("collective", ["allreduce", "allgather", "alltoall", "reducescatter"])
+def test_a_call_outside_its_process_set_raises_tensorflows_error_too(collective):
+    if hvd.size() == 1:
+        pytest.skip("one rank has no smaller set of ranks")
+    first = hvd.add_process_set([0])
+    try:
+        if not first.included():
+            with pytest.raises(tf.errors.InvalidArgumentError, match="not in") as caught:
+                getattr(hvd, collective)(mine(), process_set=first)
+            assert isinstance(caught.value, OptionError)
+    finally:
+        hvd.remove_process_set(first)
 
 
 def test_differences_between_ranks_are_named():

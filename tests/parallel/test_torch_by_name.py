@@ -123,12 +123,10 @@ def test_an_optimizer_of_the_scripts_own_equals_one_process(device):
     assert furthest(ours, alone) < 1e-5
 
 
-@pytest.mark.parametrize("first_step", [0, 4], ids=["from the start", "between skipped buckets"])
+@pytest.mark.parametrize("first_step", [0, 4], ids=["from the start", "from a later step"])
 def test_calls_at_any_place_leave_training_unchanged(first_step, device, tmp_path, monkeypatch):
-    if first_step and torch.device(device).type == "sim":
-        pytest.skip(
-            "Unlike NCCL, the simulator blocks the host until all ranks have sent a bucket."
-        )
+    if first_step and current().comm.has_device_streams:
+        pytest.skip("The stand-ins for GPUs block the host, which is the stall in limits.md.")
     monkeypatch.setattr("hpc_dl.world.by_name.IDLE_SECONDS", 0.001)
     directory = hvd.broadcast_object(tmp_path)
     expected = train(device, directory / "alone", 7)
@@ -150,6 +148,34 @@ def test_calls_at_any_place_leave_training_unchanged(first_step, device, tmp_pat
     handles += [start_sum(name, device) for name in names]
     assert [hvd.synchronize(handle).tolist() for handle in handles] == [[total()] * 3] * 20
     assert furthest(net, expected) == 0
+
+
+def test_hooks_may_change_their_order_once_buckets_skip_their_agreements(device):
+    def run(has_calls):
+        def send(name):
+            # From the fifth step on, each rank leaves some calls to the end of the step.
+            if has_calls and (step < 4 or own.random() < 0.5):
+                handles[name] = start_sum(name, device)
+
+        own = random.Random(hvd.rank())
+        net = model(torch.float32, device=device)
+        named = dict(list(net.named_parameters())[::2])
+        for name, p in named.items():
+            p.register_hook(lambda _, name=name: send(name))
+        optimizer = torch.optim.SGD(net.parameters(), lr=0.1)
+        optimizer = hvd.DistributedOptimizer(optimizer, net.named_parameters())
+        for step in range(8):
+            handles = {}
+            optimizer.zero_grad()
+            loss = loss_of(net, *batch(10 * step + hvd.rank(), 4, torch.float32, device))
+            loss.backward()
+            loss.item()
+            optimizer.step()
+            handles |= {name: start_sum(name, device) for name in named if name not in handles}
+            assert all(hvd.synchronize(handle)[0].item() == total() for handle in handles.values())
+        return net
+
+    assert furthest(run(has_calls=False), run(has_calls=True)) == 0
 
 
 def test_a_name_is_free_after_synchronize_although_the_device_lags_behind(device):

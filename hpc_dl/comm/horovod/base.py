@@ -73,11 +73,6 @@ class OverHorovod(ThroughHost):
             for line in text.splitlines():  # TensorFlow puts stacks around Horovod's sentence.
                 if "Mismatched" in line:
                     raise MismatchError(f"ranks called different collectives: {line}") from error
-            if "not supported with Join" in text:
-                raise MismatchError(
-                    f"another rank is in Horovod's join(), while rank {self.rank} waits for it in "
-                    f"hpc_dl's {self.watchdog.describe_call()}. {ONE_JOIN}"
-                ) from error
             if "has been shut down" in text:
                 raise MismatchError(
                     f"another rank ended the program or called shutdown(), while rank {self.rank} "

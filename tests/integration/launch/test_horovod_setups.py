@@ -100,7 +100,9 @@ for step in range(2 + hvd.rank()):
 def test_the_join_of_the_other_library_ends_the_job(setup, reduces, joins, tmp_path):
     done = run(MIXED_LOOP.format(setup=setup, reduces=reduces, joins=joins, pause=0), tmp_path)
     assert done.returncode != 0
-    assert re.search(r"in Horovod's \w+\(\).*--as-horovod", done.stderr), done.stderr
+    assert "--as-horovod" in done.stderr
+    if not setup:  # Otherwise the error is Horovod's own, and follows the warning of hvd.init().
+        assert re.search(r"in Horovod's \w+\(\).*--as-horovod", done.stderr), done.stderr
 
 
 @SLOW

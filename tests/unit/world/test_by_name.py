@@ -255,6 +255,25 @@ def test_the_first_disorder_between_skipped_buckets_keeps_one_order_on_the_devic
     assert all(issued == first for issued in others)
 
 
+def test_a_call_that_another_rank_has_overtaken_on_the_device_is_reported(monkeypatch, caplog):
+    monkeypatch.setattr("hpc_dl.world.group.OVERTAKEN_SECONDS", 0.01)
+
+    def main(rank):
+        group = world.current().group
+        group.comm.has_device_streams = True
+        handle = None
+        for step in range(2):
+            group.agree(CallSignature("reduce", "bucket"))
+            if step == 1 and rank == 0:
+                handle = start_sum("norm")
+            if not group.skip_agreement("bucket"):
+                group.agree(CallSignature("reduce", "bucket"))
+        assert wait_until(lambda: "at the same place on all ranks" in caplog.text, 60)
+        assert (handle or start_sum("norm")).wait() == 2
+
+    run(2, main)
+
+
 def sum_in(group, name):
     """Make a blocking call from any thread; the world of these tests is local to one."""
     x = np.ones(1)
