@@ -12,6 +12,7 @@ lacks is not observed, with a warning; docs/reference/versions.md lists the test
 
 import gc
 import os
+import signal
 import sys
 import threading
 import time
@@ -392,7 +393,26 @@ def _hook_loaders(module: Any) -> None:
     hook(base)
     base.__init_subclass__ = classmethod(init_subclass)  # torchdata has iterators of its own.
     _wrap(module.DataLoader, "_get_iterator", starting)
+    _wrap(module.DataLoader, "_get_iterator", _shielding_workers)
     _wrap(module._MultiProcessingDataLoaderIter, "_reset", starting)
+
+
+@contextmanager
+def _shielding_workers(loader: Any, /, *_: object, **__: object) -> Iterator[None]:
+    """Start a loader's workers with SIGUSR1 blocked, unless they inherit the rank's handler.
+
+    A scheduler may send the request to save to all of a rank's children. A spawned worker would die
+    of it, and fail the rank before it has saved.
+    """
+    context = getattr(loader, "multiprocessing_context", None) or sys.modules["multiprocessing"]
+    if not getattr(loader, "num_workers", 0) or context.get_start_method() == "fork":
+        yield
+        return
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
+    try:
+        yield
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
 
 def _batch_size(batches: object, kind: type) -> int:

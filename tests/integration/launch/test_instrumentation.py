@@ -312,3 +312,22 @@ for is_copy in (False, True):
 """
     done = launch(script)
     assert done.code == 0, done.err
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("method", ["spawn", "forkserver"])
+def test_the_request_to_save_does_not_kill_loader_workers(launch: Launch, method: str) -> None:
+    """A scheduler may send it to every process of a job, whose script has its own handler."""
+    script = f"""
+import signal
+from torch.utils.data import DataLoader
+
+if __name__ == "__main__":
+    signal.signal(signal.SIGUSR1, lambda *_: print("saving"))
+    for batch in DataLoader(range(5), num_workers=1, multiprocessing_context={method!r}):
+        if batch == 0:
+            os.killpg(0, signal.SIGUSR1)
+    print(int(batch), signal.pthread_sigmask(signal.SIG_BLOCK, []))
+"""
+    done = launch(script, ranks=1)
+    assert (done.code, done.out, done.err) == (0, "saving\n4 set()\n", "")
