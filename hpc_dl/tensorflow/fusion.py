@@ -187,6 +187,21 @@ def _of_unknown_length(vector: Any) -> Any:
     return tf.compat.v1.placeholder_with_default(vector, [None])
 
 
+def _sort_key(name: str) -> list[str | int]:
+    """Return the place of a call in its collective. Calls without a name keep their order.
+
+    As in Horovod, the name scope tells equal names apart. Its numbers are compared by value,
+    because a rank that has created more layers may have dense_10 where another has dense_9.
+    """
+    if not name:
+        return []
+    key: list[str | int] = [name]
+    for scope in tf.get_current_name_scope().split("/"):
+        stem, _, number = scope.rpartition("_")
+        key += [stem, int(number)] if number.isdecimal() else [scope, -1]
+    return key
+
+
 class _FusedCalls:
     """A collective in the graph that is being traced, and the calls that it serves."""
 
@@ -198,6 +213,7 @@ class _FusedCalls:
         self._shapes = _Concatenation(call.shape)
         names: list[str] = []
         self.names = names
+        self._sort_keys: list[list[str | int]] = []
         #: The offset of each call's result, and the offset after that result.
         self._begins: list[tf.Tensor] = []
         self._ends: list[tf.Tensor] = []
@@ -213,7 +229,9 @@ class _FusedCalls:
 
     def add(self, call: _Call) -> tf.Tensor:
         """Add a call at the place of its name, and return its flat result."""
-        index = bisect.bisect(self.names, call.name)
+        sort_key = _sort_key(call.name)
+        index = bisect.bisect(self._sort_keys, sort_key)
+        self._sort_keys.insert(index, sort_key)
         if self.names:
             self._values.insert(index, call.flat)
             self._shapes.insert(index, call.shape)

@@ -372,6 +372,28 @@ def test_ranks_may_trace_named_allreduces_in_any_order(seed, sent):
         np.testing.assert_array_equal(results[name], value, strict=True)
 
 
+@pytest.mark.parametrize(
+    ("first", "others"),
+    [
+        ({"loss": 1, "accuracy": 100}, {"accuracy": 100, "loss": 1}),
+        ({"dense/norm": 1, "dense_1/norm": 100}, {"dense_9/norm": 1, "dense_10/norm": 100}),
+    ],
+    ids=["another order", "other layer numbers"],
+)
+def test_the_name_scope_tells_equal_names_apart(first, others):
+    values = others if hvd.rank() else first
+
+    @tf.function(autograph=False)
+    def average(x):
+        results = {}
+        for scope, value in values.items():
+            with tf.name_scope(scope):
+                results[scope] = hvd.allreduce(x * value, name="mean")
+        return results
+
+    assert {scope: float(x) for scope, x in average(tf.ones([])).items()} == pytest.approx(values)
+
+
 def test_collectives_in_conditionals_and_loops_are_differentiable():
 
     def program(x):
