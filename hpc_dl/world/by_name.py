@@ -24,7 +24,6 @@ import numpy as np
 from hpc_dl.comm import Communicator, Work
 from hpc_dl.comm.base import BaseCommunicator
 from hpc_dl.comm.protocol import Array
-from hpc_dl.comm.queue import completed
 from hpc_dl.comm.streams import defer_on_device
 from hpc_dl.errors import HpcDlError, MismatchError
 from hpc_dl.world import mismatch
@@ -73,7 +72,7 @@ class ParkedCall:
         self.call = call
         self._table = table
         self._start = start
-        self._poll: Work = completed()
+        self._poll: Work | None = None
         self._work: Work | None = None
         self._error: Exception | None = None
 
@@ -93,7 +92,7 @@ class ParkedCall:
     def done(self) -> bool:
         if self._work is not None:
             return self._work.done()
-        if self.is_parked and self._poll.done():
+        if self.is_parked and (self._poll is None or self._poll.done()):
             self._poll = self._table.comm.submit(partial(self._table.ask, self.call, POLL_TIMEOUT))
         return self._error is not None
 
@@ -140,7 +139,11 @@ class ParkedCalls:
         self._last_poll = 0.0
         self._offers = 0
         """The number of agreements that have parked a call."""
-        self._timer: threading.Timer | None = None
+        self._poll_at: float | None = None
+        """When the communication thread polls next, or None while it must not."""
+        self._delay = 0.0
+        self._wake_at = 0.0
+        """When the timer that was started last expires."""
 
     def __contains__(self, call_hash: int) -> bool:
         return call_hash in self._callers
@@ -335,25 +338,38 @@ class ParkedCalls:
 
     def stop_polling(self) -> None:
         """Undo ``poll_when_idle``."""
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
+        self._poll_at = None
 
     def _schedule_poll(self, delay: float) -> None:
-        def poll() -> None:
-            if self._timer is not timer:  # An agreement was ahead in the queue.
-                return
-            offers = self._offers
-            self._take_part(Role.POLLS, self._oldest_call())
-            if not self._own:
-                return
-            if self._offers > offers:
-                self._schedule_poll(0.0)
-            else:  # Polls at a steady rate would look like progress, and hide a rank that hangs.
-                self._schedule_poll(max(2 * delay, IDLE_SECONDS))
+        self._delay = delay
+        self._poll_at = time.monotonic() + delay
+        self._wake_by(self._poll_at)
 
-        self.stop_polling()
-        timer = threading.Timer(delay, self.comm.submit, [poll])
-        timer.daemon = True
-        self._timer = timer
-        timer.start()
+    def _wake_by(self, deadline: float) -> None:
+        # Starting a thread costs more than a small collective, so an earlier timer is reused.
+        now = time.monotonic()
+        if not now < self._wake_at <= deadline:
+            self._wake_at = deadline
+            timer = threading.Timer(deadline - now, self._wake)
+            timer.daemon = True
+            timer.start()
+
+    def _wake(self) -> None:
+        if self._poll_at is not None:
+            self.comm.submit(self._poll_if_idle)
+
+    def _poll_if_idle(self) -> None:
+        poll_at = self._poll_at
+        if poll_at is None:  # An agreement was ahead in the queue.
+            return
+        if time.monotonic() < poll_at:
+            self._wake_by(poll_at)
+            return
+        offers = self._offers
+        self._take_part(Role.POLLS, self._oldest_call())
+        if not self._own:
+            return
+        if self._offers > offers:
+            self._schedule_poll(0.0)
+        else:  # Polls at a steady rate would look like progress, and hide a rank that hangs.
+            self._schedule_poll(max(2 * self._delay, IDLE_SECONDS))
