@@ -931,10 +931,10 @@ class GradientSynchronizer:
             if self._step.phase is not Phase.ACCUMULATING:
                 raise HpcDlError(
                     f"the gradient of {self._name(p)!r} was changed after backward(), but before "
-                    "it was reduced: this step has several calls of backward(). Call "
-                    "optimizer.synchronize() after the last of them, before gradients are clipped, "
-                    "unscaled or cleared. Activation checkpointing makes such calls too, unless it "
-                    "has use_reentrant=False"
+                    "it was reduced: this step has several calls of backward(), or an earlier one "
+                    "had. Call optimizer.synchronize() after the last of them, before gradients "
+                    "are clipped, unscaled or cleared. Activation checkpointing makes such calls "
+                    "too, unless it has use_reentrant=False"
                 )
             if p.grad is not None and not self._warned_of_short_step:
                 self._warned_of_short_step = True
