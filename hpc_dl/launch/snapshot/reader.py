@@ -205,7 +205,6 @@ class _Commands:
             self._paths_by_name.setdefault(os.path.basename(path), []).append(path)
         #: The state and the tally of each file, once for each running command that names it.
         self._before: Dict[str, List[Tuple[str, str]]] = {}
-        self._reported: Set[str] = set()
         self._watches_subprocess = False
 
     def begin(self, command: object) -> bool:
@@ -310,12 +309,12 @@ class _Commands:
         return state, manifest.stamp(self._tally_of(path))
 
     def _claim(self, path: str) -> None:
+        is_news = not self._snapshot.is_own(path)  # Other ranks may run the same command.
         self._snapshot.claim(path)
-        if self._snapshot.is_first and path not in self._reported:
-            self._reported.add(path)
+        if is_news:
             self._snapshot.warn(
                 f"{path} has changed during a command that names it, so the job reads the "
-                "current version from now on"
+                "current version from now on, including any edits since the submission"
             )
 
 
