@@ -19,7 +19,7 @@ from hpc_dl.checkpoint.store import Store
 from hpc_dl.comm import Communicator
 from hpc_dl.core.launcher_env import find_deadline, scheduled_job
 from hpc_dl.errors import CheckpointError
-from hpc_dl.observe.edits import describe_foreign_result
+from hpc_dl.observe import edits
 
 
 class Inherited(NamedTuple):
@@ -32,6 +32,8 @@ class Inherited(NamedTuple):
     """The error for ending at that step, which would make another run's result this one's."""
     longest_gap: float = 0.0
     """The `SaveScheduler.longest_gap` of the earlier starts."""
+    origin: dict[str, Any] | None = None
+    """The `origin_facts` of that step."""
 
 
 class CheckpointDirectory:
@@ -53,6 +55,7 @@ class CheckpointDirectory:
         # This runs git, so do it once: all ranks would wait for it at every reopening.
         self._facts = facts()
         self._provenance: dict[str, Any] = {}
+        self._owner_facts: dict[str, Any] = {}
         self.inherited = Inherited()
         self.models: dict[str, Any] = {}
         """The configurations of the tracked models, which `track` may add after the opening."""
@@ -95,6 +98,7 @@ class CheckpointDirectory:
         opened = ranks.run_on_all_ranks(f"opening {self.root}", lock, merge)
         self.hosts, self._owner, self.deadline, inherited, owner = opened
         self.inherited = Inherited(*inherited)
+        self._owner_facts = owner
         store = Store(self.root, self.lock)
         redundancy = self._redundancy if redundant else None
         level = open_level(self._node_local, redundancy, store, ranks)
@@ -107,8 +111,19 @@ class CheckpointDirectory:
             return Inherited()
         newest, saved = entries[0], entries[0].manifest.facts
         refusal = check_owner(self.root, newest)
-        foreign_result = describe_foreign_result(self.root, saved, newest.manifest.created)
-        return Inherited(refusal, newest.step, foreign_result, recorded_gap(saved))
+        foreign_result = edits.describe_foreign_result(self.root, saved, newest.manifest.created)
+        origin = edits.origin_facts(saved, newest.manifest.created)
+        return Inherited(refusal, newest.step, foreign_result, recorded_gap(saved), origin)
+
+    def record_origin(self, step: int) -> None:
+        """Let the next manifest name the files with which the weights of ``step`` were trained."""
+        if self.inherited.origin is None:
+            return
+        if step == self.inherited.step and not edits.continuation.has_trained:
+            self._provenance.update(self.inherited.origin)
+        else:
+            self._provenance.pop(edits.TRAINED_KEY, None)
+            self._provenance.update(self._owner_facts)
 
     def record_gap(self, seconds: float) -> None:
         """Set the longest gap between steps that the next manifest records."""

@@ -154,6 +154,7 @@ class SaveSession:
         if self.writer.background:
             clock.saved(step)
             self.directory.record_gap(self.scheduler.longest_gap)
+            self.directory.record_origin(step)
             self.writer.begin(step, self._tracked.state)
         else:
             self.save_now(step)
@@ -164,6 +165,7 @@ class SaveSession:
         def save() -> None:
             self.membership.reshard(self._tracked)
             self.directory.record_gap(self.scheduler.longest_gap)
+            self.directory.record_origin(step)
             self.writer.save_now(step, self._tracked.state, tidy)
 
         clock.saved(step)

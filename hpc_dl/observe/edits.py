@@ -37,6 +37,8 @@ log = logging.getLogger("hpc_dl.checkpoint")
 
 #: The entry of a checkpoint's facts that holds the `source_checksums`.
 SOURCES_KEY = "sources"
+#: The entry that holds the time of a step's first save, if an edited run has saved it again.
+TRAINED_KEY = "trained"
 #: The event in ``saves.jsonl`` that ``hpc-dl status`` shows.
 _EVENT = "edited"
 
@@ -56,7 +58,7 @@ class _Comparison:
             bool(self._different)
             and self._is_same_command
             and not is_entitled(path, self._author, this)
-            and was_submitted_before(saved_at)
+            and was_submitted_before(facts.get(TRAINED_KEY, saved_at))
         )
 
     def edited_files(self) -> list[str]:
@@ -147,6 +149,16 @@ def describe_foreign_result(path: Path, facts: Mapping[str, Any], saved_at: str)
     continues the other run only because of its command. The arguments are those of `note_resume`.
     """
     return _Comparison(path, facts, saved_at).error()
+
+
+def origin_facts(facts: Mapping[str, Any], saved_at: str) -> dict[str, Any] | None:
+    """Return the facts that a checkpoint keeps if this run saves it again without training.
+
+    Its weights would otherwise pass for the result of the edited files. None if there is no edit.
+    """
+    if not _different_files(facts):
+        return None
+    return {SOURCES_KEY: facts[SOURCES_KEY], TRAINED_KEY: facts.get(TRAINED_KEY, saved_at)}
 
 
 def check_result() -> None:

@@ -5,6 +5,7 @@ import os
 import shutil
 import subprocess
 import sys
+import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import SimpleNamespace
@@ -401,6 +402,19 @@ def test_a_repaired_export_succeeds_and_its_save_is_kept(
     with Checkpointer("checkpoints").track(state=state) as checkpoint:
         checkpoint.restore()
     assert state["weights"] == 2
+
+
+def test_saving_again_does_not_credit_the_weights_to_an_edit(enter: Enter, caplog) -> None:
+    finish_and_edit(enter, "train.py", was_queued=False)
+    # This run waits in the queue during the repair, but was submitted after training.
+    submit("third", "--", "--settings=other/named.json")
+    time.sleep(1.1)  # Both times have whole seconds.
+    run_script(2)
+    for steps, warns in ((2, True), (3, False), (3, False)):
+        enter("third")
+        caplog.clear()
+        run_script(steps)
+        assert ("nothing was trained" in caplog.text) == warns
 
 
 def test_only_a_queued_lightning_run_fails_with_the_result_of_another(enter: Enter) -> None:
