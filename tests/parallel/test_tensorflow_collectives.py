@@ -345,7 +345,12 @@ def test_a_graph_fuses_consecutive_allreduces(program, counts, sent, monkeypatch
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_ranks_may_trace_named_allreduces_in_any_order(seed, sent):
+@pytest.mark.parametrize("as_on_gpu", [False, True])
+def test_ranks_may_trace_named_allreduces_in_any_order(seed, as_on_gpu, sent, monkeypatch):
+    """On a GPU, the communicator ``horovod`` gives the floats to Horovod's own operations."""
+    monkeypatch.setattr(collectives, "has_gpu", lambda: as_on_gpu)
+    uses_horovod = as_on_gpu and hvd.global_process_set.group().comm.name == "horovod"
+
     def program(x, order):
         calls = {
             "loss": (x[0, 0], hvd.Average),
@@ -367,7 +372,7 @@ def test_ranks_may_trace_named_allreduces_in_any_order(seed, sent):
     expected = program(mine(), sorted)
     sent.clear()
     results = tf.function(program, autograph=False)(mine(), shuffled)
-    assert sorted(sent) == [1, 2, 3]
+    assert sorted(sent) == ([2] if uses_horovod else [1, 2, 3])
     for name, value in expected.items():
         np.testing.assert_array_equal(results[name], value, strict=True)
 
