@@ -451,7 +451,9 @@ class Checkpointer:
         session = self._session
         session.directory.check_writable()
         session.deferred, session.last_step = None, step
-        if self._rehearsal is not None and step and not self._rehearsal.has_steps:
+        saves_are_steps = self._rehearsal is not None and not self._rehearsal.has_steps
+        # A finished stage saves the step that it has restored once more.
+        if saves_are_steps and step and step != session.writer.last_complete:
             self._record_for_rehearsal(step)
         with clock.saving():
             session.reopen_if_membership_changed()

@@ -126,6 +126,8 @@ class Observations:
         """The configuration files that the script has read, or None if it is not watched."""
         self.optimizers: dict[int, Any] = {}
         """Weak references to the torch optimizers that have taken a step, by ID."""
+        self.on_batch: Callable[[Any, object], None] | None = None
+        """Is shown the iterator and the batch when the training thread reads a ``DataLoader``."""
         self.ddp: Callable[[], Any] | None = None
         """A weak reference to the last ``DistributedDataParallel`` model."""
         self._exposed = deque[float](maxlen=3)
@@ -278,8 +280,16 @@ def _free_reducer_first(module: Any) -> None:
     _wrap(module.DistributedDataParallel, "_ddp_init_helper", creating_reducer)
 
 
-def _wrap(owner: object, name: str, around: Callable[..., AbstractContextManager[object]]) -> None:
-    """Make a function run inside the context that ``around`` returns for the same arguments."""
+def _wrap(
+    owner: object,
+    name: str,
+    around: Callable[..., AbstractContextManager[object]],
+    after: Function | None = None,
+) -> None:
+    """Make a function run inside the context that ``around`` returns for the same arguments.
+
+    ``after`` is then called with the result and the positional arguments.
+    """
     function = getattr(owner, name)
 
     @wraps(function)
@@ -287,7 +297,10 @@ def _wrap(owner: object, name: str, around: Callable[..., AbstractContextManager
     def wrapper(*arguments: Any, **options: Any) -> Any:
         try:
             with around(*arguments, **options):
-                return function(*arguments, **options)
+                result = function(*arguments, **options)
+            if after is not None:
+                after(result, *arguments)
+            return result
         except BaseException as error:
             hide_frame(error)
             raise
@@ -379,9 +392,13 @@ def _hook_loaders(module: Any) -> None:
                 sampler = getattr(iterator, "_index_sampler", None)
                 clock.samples += _batch_size(sampler, module.BatchSampler)
 
+    def show(batch: object, iterator: object) -> None:
+        if observed.on_batch is not None and on_training_thread():
+            observed.on_batch(iterator, batch)
+
     def hook(kind: Any) -> None:
         if "_next_data" in vars(kind):
-            _wrap(kind, "_next_data", partial(fetching, kind))
+            _wrap(kind, "_next_data", partial(fetching, kind), show)
         for subclass in kind.__subclasses__():
             hook(subclass)
 

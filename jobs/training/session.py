@@ -448,6 +448,8 @@ class _RunState:
 
     #: Each rank has its own timings and recent losses, and any rank's will do on another size.
     _first_rank_suffices = True
+    #: A rehearsal skips these: they derive from Keras' running means, which a resume starts anew.
+    _not_compared = "losses"
 
     def __init__(self, run: Run, chance: ChanceWatcher):
         self._run, self._chance = run, chance

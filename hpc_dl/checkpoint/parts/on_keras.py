@@ -287,6 +287,8 @@ class ModelOptimizer(LibraryPart):
 class ModelPart(LibraryPart):
     """The part for a Keras model or layer, including the optimizers that train it."""
 
+    #: A rehearsal skips the notes on how to resume, which differ between a first and a later start.
+    _not_compared = "fit/(?!callbacks$)[^/]*"
     load_order = LOAD_FIRST
     reads_parts = True
     #: Optimizers that have parts of their own.

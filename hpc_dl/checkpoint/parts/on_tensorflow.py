@@ -5,6 +5,7 @@ checkpoints, a variable that is created after the restore still gets its saved v
 """
 
 import logging
+import re
 import uuid
 import weakref
 from collections.abc import Iterator, Mapping, Sequence
@@ -87,6 +88,9 @@ class TapePart(LibraryPart):
 class IteratorPart(LibraryPart):
     """The part for a ``tf.data`` iterator, whose position is per-rank state."""
 
+    #: A rehearsal skips the state, which depends on how far the iterator has read ahead.
+    _not_compared = ".*"
+
     def state(self) -> None:
         """Return None: an iterator has no replicated state."""
 
@@ -142,6 +146,12 @@ class TrackablePart(LibraryPart):
     def _descendants(self) -> Iterator[tuple[str, Any]]:
         objects, paths = graph_view.ObjectGraphView(self.thing).breadth_first_traversal()
         return (("/".join(step.name for step in paths[x]), x) for x in objects)
+
+    @property
+    def _not_compared(self) -> str | None:
+        """The paths of the iterators inside the object; see `IteratorPart`."""
+        paths = [path for path, x in self._descendants() if isinstance(x, _ITERATORS)]
+        return "|".join(map(re.escape, paths)) if paths else None
 
     def named_parameters(self) -> Sequence[tuple[str, Any]]:
         """Return the trainable variables by path."""

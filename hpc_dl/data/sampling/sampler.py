@@ -587,6 +587,11 @@ class ShardedSampler:
             f"the loader has {'more' if seen > expected else seen} batches, but its sampler has "
             f"{expected}; create it with this sampler"
         )
+        if hasattr(loader, "element_spec"):
+            return OptionError(
+                f"{found}. A tf.data pipeline that shards itself needs no sampler: track "
+                "`batches = iter(data.repeat())` instead, and call next(batches) in each step"
+            )
         if self._costs is not None:
             return OptionError(f"{found}, as batch_sampler=sampler.batches")
         # Only a missing last batch can be due to drop_last. A wrapped loader does not tell.
