@@ -190,6 +190,8 @@ class Checkpointer:
         self._omissions = OmissionChecks(tracked, group, folder.settings)
         self._never_saves = every_steps == sys.maxsize  # It only passes the state to new ranks.
         self._loader = StateLoader(session, tracked, monitor, self._on_divergence, self._omissions)
+        self._completed = 0
+        """The last step that was reported, saved or restored."""
 
         self.skip_list = rollbacks.skip_list
         """The batches that rollbacks have blamed, for callbacks that feed the data."""
@@ -311,7 +313,7 @@ class Checkpointer:
 
     def step(
         self,
-        step: int,
+        step: int | None = None,
         synchronised: bool = False,
         meeting: bool = False,
         loss: SupportsFloat | None = None,
@@ -327,7 +329,8 @@ class Checkpointer:
         for another within a round. They then notice a stop within about four seconds or two steps.
 
         Args:
-            step: The number of completed steps, across all epochs.
+            step: The number of completed steps, across all epochs. By default, it is one more
+                than the last step that was reported, saved or restored.
             synchronised: For asynchronous strategies: the ranks have synchronized for this call, so
                 they decide now. Between such calls, each rank should check ``stop_requested``.
             meeting: Alias of ``synchronised``.
@@ -343,8 +346,11 @@ class Checkpointer:
             UnsupportedError: Another rank has taken fewer steps, and finishes its strategy.
         """
         refuse_capture("Checkpointer.step()")
+        self._completed = self._completed + 1 if step is None else step
+        for loader in self._tracked.loaders():
+            loader._before_step()
         with clock.saving():
-            self._end_step(step, synchronised or meeting, loss)
+            self._end_step(self._completed, synchronised or meeting, loss)
 
     def _end_step(self, step: int, synchronised: bool, loss: SupportsFloat | None) -> None:
         session = self._session
@@ -440,14 +446,21 @@ class Checkpointer:
 
     # --- saving ---------------------------------------------------------------------------
 
-    def save(self, step: int) -> None:
+    def save(self, step: int | None = None) -> None:
         """Save now, regardless of the interval. Every rank must call this after the same step.
 
         With ``async_save``, it returns as soon as the state has been copied.
 
+        Args:
+            step: The number of completed steps. By default, it is the last step that was reported,
+                saved or restored.
+
         Raises:
             CheckpointError: This save or the previous one failed. Raised on every rank.
         """
+        if step is None:
+            step = self._completed
+        self._completed = step
         session = self._session
         session.directory.check_writable()
         session.deferred, session.last_step = None, step
@@ -504,11 +517,14 @@ class Checkpointer:
         """
         session, on_divergence = self._session, self._on_divergence
         on_divergence.has_restored = True
+        for loader in self._tracked.loaders():
+            loader._before_restore()
         self._omissions.before_restore()
         if session.elastic is not None and session.elastic.is_new:
             if has_elastic_functions():  # ``hvd.elastic.run`` sends the state instead.
                 return None
             if (resumed := self._loader.enter_job(session.elastic)) is not None:
+                self._completed = resumed
                 return resumed
         try:
             session.finish_save()
@@ -516,6 +532,8 @@ class Checkpointer:
             log.warning("%s", error)
         on_divergence.restore_unsaved()
         done = self._loader.load_checkpoint(step)
+        if done is not None:
+            self._completed = done
         if not self.policy.rolls_back:
             return done
         if on_divergence.offending_step is not None:

@@ -198,6 +198,7 @@ class OmissionChecks:
 
     def _tracked_samplers(self) -> list[tuple[str, Sampler, SamplerUse]]:
         names = {id(thing): name for name, thing in self._tracked.by_path().items()}
+        names |= {id(loader._sampler): names[id(loader)] for loader in self._tracked.loaders()}
         return [(names[id(x)], x, use) for x, use in live_samplers() if id(x) in names]
 
     def check_state(self, state: Mapping[str, Any]) -> None:
@@ -217,7 +218,8 @@ class OmissionChecks:
             self._warn(
                 "untracked",
                 "the ShardedSampler of the training loop is not tracked, so a resumed run repeats "
-                "its batches. Add checkpoint.track(sampler=sampler) before restore()",
+                "its batches. Add checkpoint.track(sampler=sampler) before restore(), or "
+                "checkpoint.track(loader=loader) for an hvd.DataLoader",
             )
 
     def at_end(self, step: int, saved: int | None) -> None:

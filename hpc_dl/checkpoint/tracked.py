@@ -137,6 +137,11 @@ class TrackedObjects:
         """Return the `objects` by their paths."""
         return {name: getattr(part, "thing", part) for name, part in self._leaves}
 
+    def loaders(self) -> list[Any]:
+        """Return the instances of ``hvd.DataLoader``."""
+        kind = getattr(sys.modules.get("hpc_dl.torch.loading.loader"), "DataLoader", ())
+        return [thing for thing in self.objects() if isinstance(thing, kind)]
+
     def optimizers(self) -> dict[str, Any]:
         """Return the torch optimizers, and the views of sharded ones, by their paths."""
         kind = getattr(sys.modules.get("torch.optim"), "Optimizer", ())

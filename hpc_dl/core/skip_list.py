@@ -46,6 +46,11 @@ class SkipList:
         self.is_consulted = False
         """Whether a source drops batches by itself, so that the training loop need not."""
 
+    def replace_counted(self, source: str, earlier: list[CountedBatch]) -> None:
+        """Reset one source's entries in `counted` to those of an earlier copy."""
+        others = [batch for batch in self.counted if batch.span.source != source]
+        self.counted[:] = others + [batch for batch in earlier if batch.span.source == source]
+
     def drops(self, span: Span) -> bool:
         """Return whether to drop a batch."""
         self.is_consulted = True

@@ -96,6 +96,7 @@ if TYPE_CHECKING:
     from hpc_dl.torch import elastic, mpi_ops
     from hpc_dl.torch.ddp.comm_hook import comm_hook
     from hpc_dl.torch.hsdp import node_mesh, shard_in_node
+    from hpc_dl.torch.loading.loader import DataLoader
     from hpc_dl.torch.onebit import OneBitAdam, OneBitLamb
     from hpc_dl.torch.parallel import parallelize
     from hpc_dl.torch.pipelining import pipeline
@@ -108,6 +109,7 @@ else:
         {
             "hpc_dl.torch.ddp.comm_hook": ["comm_hook"],
             "hpc_dl.torch.hsdp": ["node_mesh", "shard_in_node"],
+            "hpc_dl.torch.loading.loader": ["DataLoader"],
             "hpc_dl.torch.onebit": ["OneBitAdam", "OneBitLamb"],
             "hpc_dl.torch.parallel": ["parallelize"],
             "hpc_dl.torch.pipelining": ["pipeline"],
@@ -125,6 +127,7 @@ __all__ = [
     "Average",
     "Compression",
     "Compressor",
+    "DataLoader",
     "DistributedOptimizer",
     "HorovodInternalError",
     "Max",

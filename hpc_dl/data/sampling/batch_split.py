@@ -154,6 +154,8 @@ class Division:
     """The minimum per-rank batch size in a short last step, if there are enough samples."""
     has_budget: bool = False
     """Whether a budget decides the length of each global batch. Only `shared` then applies."""
+    drops_last: bool = False
+    """Whether an incomplete global batch is dropped, as by a loader's ``drop_last``."""
 
     def shared(self, left: int) -> int:
         """Return how many of the ``left`` remaining samples are distributed."""
@@ -162,6 +164,8 @@ class Division:
             return left if left >= self.size else count_shared(left, self.size, self.remainder)
         # Only the last step has a remainder: the ranks need not divide a global batch.
         last = left % self.per_step
+        if self.drops_last:
+            return left - last
         if self.waits and self.remainder == "uneven" and last < self.size:
             return left - last
         return left - last + min(self.per_step, count_shared(last, self.size, self.remainder))

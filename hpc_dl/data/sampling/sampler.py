@@ -37,6 +37,23 @@ log = logging.getLogger("hpc_dl")
 
 T = TypeVar("T")
 
+#: The attributes of a sampler that a loop over ``count`` replaces.
+_LOOP_STATE = (
+    "_position",
+    "_segment",
+    "_previous_segment",
+    "_in_batch",
+    "_epoch_end",
+    "_all_have_batch",
+    "_weight",
+    "_shares",
+    "_counted",
+    "_uncounted",
+    "_restored",
+    "_looped",
+    "_redistributed",
+)
+
 
 class ShardedSampler:
     """Distributed sampler that can resume mid-epoch, even with a different world size.
@@ -516,7 +533,8 @@ class ShardedSampler:
         if self._restored and not self._was_epoch_read and self.epoch and not self._division.rank:
             log.info(
                 "continuing at sampler.epoch == %d. A loop that counts epochs must start there, as "
-                "in `for epoch in range(sampler.epoch, epochs)`, or each restart trains all again",
+                "in `for epoch in range(sampler.epoch, epochs)` or hvd.DataLoader's `for epoch in "
+                "loader.epochs(epochs)`, or each restart trains all again",
                 self.epoch,
             )
 
@@ -686,6 +704,49 @@ class ShardedSampler:
         self._epoch_end = None
         self._previous_segment, self._segment = self._segment, self._assigned(segment, consumed)
         self._position = Position(segment.epoch, 0)
+
+    # --- for hvd.DataLoader ---------------------------------------------------------------
+
+    def _set_remainder(self, remainder: Remainder, drop_last: bool) -> None:
+        """Choose how epochs end. Unlike ``draws``, ``drop_last`` follows the world size."""
+        if drop_last and self._budget is not None:
+            raise OptionError("drop_last=True does not apply to the batches of a budget; omit it")
+        remainder = "drop" if drop_last else remainder
+        self._division = replace(self._division, remainder=remainder, drops_last=drop_last)
+
+    def _set_seed(self, seed: int) -> None:
+        """Adopt the seed of a state that is about to be loaded."""
+        self._order = replace(self._order, seed=seed)
+        self._full_steps = None, 0
+        if self._block_order is not None:
+            self._block_order = BlockOrder(self._order, self._block_order.blocks)
+
+    def _restart(self, epoch: int) -> None:
+        """Move to the start of an epoch, even from within it."""
+        self._begin(EpochSegment(epoch))
+        self._redistributed = False
+        self._begin_balance()
+
+    def _bookmark(self) -> Callable[[], None]:
+        """Return a function that returns to this position, even to the middle of a `count`."""
+        values = {name: getattr(self, name) for name in _LOOP_STATE}
+        numbers = self._numbers
+        unconfirmed = list(self._unconfirmed)
+        reported = [] if self._skip_list is None else list(self._skip_list.counted)
+
+        def go_back() -> None:
+            has_counted = self._counted != values["_counted"]
+            is_measured = has_counted and self._shares is values["_shares"]
+            vars(self).update(values)
+            self._unconfirmed = list(unconfirmed)
+            if self._numbers != numbers:
+                self._segment = self._assigned(self._segment, self._position.consumed)
+            if self._skip_list is not None:
+                self._skip_list.replace_counted(self._name, reported)
+            if is_measured:  # The speeds include steps that are now undone.
+                self._begin_balance()
+
+        return go_back
 
     # --- rollbacks ------------------------------------------------------------------------
 

@@ -1,0 +1,37 @@
+"""The ranks over which a loader shards."""
+
+from collections.abc import Mapping
+from typing import Any, TypeVar
+
+from hpc_dl import world
+from hpc_dl.errors import OptionError
+
+T = TypeVar("T")
+
+
+def with_ranks(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a loader's options with ``rank`` and ``size``, which default to those of the job."""
+    if ("rank" in options) != ("size" in options):
+        raise OptionError("pass both rank= and size= to the DataLoader, or neither")
+    if "rank" in options:
+        return dict(options)
+    return {**options, "rank": world.rank(), "size": world.size()}
+
+
+def is_shared(size: int) -> bool:
+    """Return whether all ranks of the job are known to have a loader with ``size`` shards."""
+    return size > 1 and world.is_initialized() and world.size() == size
+
+
+def gather(own: T, size: int) -> list[T]:
+    """Return the values of all ranks if the loader `is_shared`, and otherwise only this one."""
+    return world.allgather_object(own, name="hvd.DataLoader") if is_shared(size) else [own]
+
+
+def default_seed(own: int, size: int) -> int:
+    """Return rank 0's seed, or 0 if it is unknown which ranks have to agree on one."""
+    if is_shared(size):
+        return int(world.broadcast_object(own, name="hvd.DataLoader"))
+    # Ranks that share a model need the same batches, whatever seeds they have given to torch.
+    is_alone = size == 1 and not (world.is_initialized() and world.size() > 1)
+    return own if is_alone else 0
