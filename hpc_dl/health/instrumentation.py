@@ -235,7 +235,7 @@ def prepare_collectives(timeout: timedelta | None) -> None:
     """Turn on torch's flight recorder, and raise its default timeouts to ``timeout``, if given."""
 
     def enable_flight_recorder(version: ModuleType) -> None:
-        if version.__version__.startswith("2.6."):  # It is on by default since torch 2.7.
+        if version.__version__.startswith(("2.5.", "2.6.")):  # It is on by default since 2.7.
             os.environ.setdefault("TORCH_NCCL_TRACE_BUFFER_SIZE", "2000")
 
     when_imported("torch.version", enable_flight_recorder)
@@ -325,6 +325,7 @@ def _hook_history(module: Any) -> None:
 @patch(
     "torch",
     reads=[
+        "torch.optim.optimizer:register_optimizer_step_pre_hook",
         "torch.optim.optimizer:register_optimizer_step_post_hook",
         "nn.modules.module.register_module_module_registration_hook",
     ],
@@ -332,6 +333,13 @@ def _hook_history(module: Any) -> None:
 )
 def _hook_torch(torch: Any) -> None:
     is_compiling = torch.compiler.is_compiling
+    # A step() that calls that of its base class, as Horovod's does, runs the hooks twice.
+    uncounted: set[int] = set()
+
+    @inlined
+    def before_step(optimizer: object, *_: object) -> None:
+        if not is_compiling():
+            uncounted.add(id(optimizer))
 
     @inlined
     def after_step(optimizer: object, *_: object) -> None:
@@ -339,8 +347,12 @@ def _hook_torch(torch: Any) -> None:
             # Dynamo replays a constant assignment without a graph break or a guard.
             observed.has_compiled_step = observed.has_uncounted_steps = True
             return
+        key = id(optimizer)
+        if key not in uncounted:
+            return
+        uncounted.discard(key)
         observed.steps += 1
-        key, known = id(optimizer), observed.optimizers
+        known = observed.optimizers
         if key not in known:
             known[key] = weakref.ref(optimizer, partial(known.pop, key))
         if clock.on_step is not None:
@@ -351,6 +363,7 @@ def _hook_torch(torch: Any) -> None:
         if isinstance(parent, torch.nn.parallel.DistributedDataParallel):
             observed.ddp = weakref.ref(parent)
 
+    sys.modules["torch.optim.optimizer"].register_optimizer_step_pre_hook(before_step)
     sys.modules["torch.optim.optimizer"].register_optimizer_step_post_hook(after_step)
     torch.nn.modules.module.register_module_module_registration_hook(find_ddp)
 

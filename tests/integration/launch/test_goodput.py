@@ -117,6 +117,25 @@ def test_a_killed_script_repeats_the_steps_after_its_own_checkpoint(
     assert "node-hours" in CliRunner().invoke(main, ["report"]).output
 
 
+def test_a_step_that_calls_that_of_its_base_class_counts_once(launch: Launch) -> None:
+    """Horovod's DistributedOptimizer is such a subclass."""
+    script = """
+import contextlib, torch
+from hpc_dl.health.instrumentation import observed
+class Wrapper(torch.optim.SGD):
+    def step(self, closure=None):
+        return super().step(closure)
+plain, wrapper = torch.optim.SGD([torch.ones(1)]), Wrapper([torch.ones(1)])
+with contextlib.suppress(ZeroDivisionError):
+    wrapper.step(lambda: 1 / 0)
+for optimizer in (wrapper, plain, wrapper):
+    optimizer.step()
+assert observed.steps == 3, observed.steps
+"""
+    done = launch(script, ranks=1)
+    assert done.code == 0, done.err
+
+
 def test_a_compiled_optimizer_is_seen_without_further_graph_breaks(
     launch: Launch, tmp_path: Path
 ) -> None:
