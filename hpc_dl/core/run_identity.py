@@ -36,6 +36,8 @@ class Author(NamedTuple):
     """The script and its arguments, as the rank has received them."""
     submitted: str = ""
     """A hash of the command as it was submitted. Unlike `command`, it has no paths of one job."""
+    array_task: str = ""
+    """``JOB_INDEX`` in a user's own job array, whose script may derive settings from the index."""
 
     @classmethod
     def from_facts(cls, facts: Mapping[str, Any]) -> "Author":
@@ -64,8 +66,12 @@ class Author(NamedTuple):
 def current_author() -> Author:
     """Describe the run of this process. It reads a file, so call it on one rank."""
     command = shlex.join(sys.argv)
+    array_task = ""
+    # The tasks of `hpc-dl submit` and `sweep` get separate checkpoint directories instead.
+    if os.environ.get("SLURM_ARRAY_JOB_ID") and current_task() is None:
+        array_task = f"{os.environ['SLURM_ARRAY_JOB_ID']}_{os.environ.get('SLURM_ARRAY_TASK_ID')}"
     if not (run := os.environ.get(RUN_DIR)):
-        return Author(command=command)
+        return Author(command=command, array_task=array_task)
     run, submitted = os.path.abspath(run), ""
     identity, record = _identify(Path(run))
     # `hpc-dl launch` may run any command in the directory of a submitted run.
@@ -77,7 +83,7 @@ def current_author() -> Author:
             words = [os.path.normpath(script), *arguments, task.settings if task else ""]
             text = json.dumps([" ".join(words).split(), variables], sort_keys=True)
             submitted = hashlib.sha256(text.encode()).hexdigest()[:16]
-    return Author(run, identity, command, submitted)
+    return Author(run, identity, command, submitted, array_task)
 
 
 def was_submitted_before(moment: str) -> bool:
@@ -171,11 +177,16 @@ def is_entitled(path: Path, author: Author, this: Author) -> bool:
     path = _real(path)
     if is_own(author, this) or (this.run and path.is_relative_to(_real(this.run))):
         return True
-    accepted = [_real(x) for x in os.environ.get(CONTINUE_FROM, "").split(os.pathsep) if x]
-    places = [path, _real(author.run)] if author.run else [path]
-    if any(place.is_relative_to(folder) for place in places for folder in accepted):
+    if is_accepted(path, author):
         return True
     return (task := current_task()) is not None and not task.needs_claim(path)
+
+
+def is_accepted(path: Path, author: Author) -> bool:
+    """Return whether ``HPC_DL_CONTINUE_FROM`` names checkpoints, or the run that has saved them."""
+    accepted = [_real(x) for x in os.environ.get(CONTINUE_FROM, "").split(os.pathsep) if x]
+    places = [_real(place) for place in (path, author.run) if place]
+    return any(place.is_relative_to(folder) for place in places for folder in accepted)
 
 
 def is_same_command(author: Author, this: Author) -> bool:

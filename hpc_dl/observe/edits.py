@@ -2,12 +2,15 @@
 
 Continuing after an edit is often intended, as when an export is repaired, so the files are only
 named. But a run that was already queued when the checkpoint was saved is a second experiment. If it
-has nothing left to train, it fails rather than present the first one's result as its own.
+has nothing left to train, it fails rather than present the first one's result as its own. So
+does another task of the same job array, unless the array is a chain.
 """
 
 import json
 import logging
 import os
+import re
+import subprocess
 import time
 from collections.abc import Mapping
 from contextlib import suppress
@@ -17,11 +20,13 @@ from pathlib import Path
 from typing import Any
 
 from hpc_dl.core.json_lines import append_line, parse_object, read_log
+from hpc_dl.core.programs import run_program
 from hpc_dl.core.run_files import SAVES
 from hpc_dl.core.run_identity import (
     Author,
     current_author,
     describe_remedy,
+    is_accepted,
     is_entitled,
     is_same_command,
     was_submitted_before,
@@ -54,6 +59,7 @@ class _Comparison:
         this = current_author()
         self.is_same_script = self._author.words[0] == this.words[0]
         self._is_same_command = is_same_command(self._author, this)
+        self._task = this.array_task
         self._must_train = (
             bool(self._different)
             and self._is_same_command
@@ -77,6 +83,8 @@ class _Comparison:
             difference = f"with another version of {shortened(edited)}"
         elif not self._is_same_command:
             difference = f"by `{self._author.command}`"
+        elif self._is_other_task():
+            difference = f"by the array task {self._author.array_task}"
         else:
             return ""
         return (
@@ -86,6 +94,13 @@ class _Comparison:
 
     def error(self) -> str:
         """Return the error for ending with the checkpoint's weights, or ""."""
+        if self._is_parallel_task():
+            return (
+                f"the array task {self._task} has trained nothing: its weights are those of the "
+                f"task {self._author.array_task}, which saved {self._path}. Give each task its own "
+                "checkpoint directory, for example by its SLURM_ARRAY_TASK_ID. If the tasks are "
+                "meant to continue each other, submit them with --array=1-N%1"
+            )
         if not self._must_train or not (edited := self.edited_files()):
             return ""
         return (
@@ -93,6 +108,33 @@ class _Comparison:
             f"{self._path} with another version of {shortened(edited)} after this run was "
             f"submitted. {describe_remedy(self._path, self._author)}"
         )
+
+    def _is_other_task(self) -> bool:
+        """Return whether an array task with another index has saved the checkpoint."""
+        index = self._task.partition("_")[2]
+        other = self._author.array_task.partition("_")[2]
+        return bool(index and other) and index != other
+
+    def _is_parallel_task(self) -> bool:
+        """Return whether that task has this command, and might have run beside this one."""
+        if not (self._is_other_task() and self._is_same_command):
+            return False
+        is_same_array = self._task.partition("_")[0] == self._author.array_task.partition("_")[0]
+        if not is_same_array or is_accepted(self._path, self._author):
+            return False
+        return not _may_be_chain(self._task)
+
+
+def _may_be_chain(task: str) -> bool:
+    """Return whether the tasks of an array run one at a time, or Slurm cannot be asked.
+
+    The last tasks of such a chain rightly find nothing left to train.
+    """
+    try:
+        shown = run_program(["scontrol", "--oneliner", "show", "job", task], timeout=30)
+    except (OSError, subprocess.TimeoutExpired):  # Containers have no scontrol.
+        return True
+    return shown.returncode != 0 or re.search(r"ArrayTaskThrottle=1\b", shown.stdout) is not None
 
 
 @dataclass
