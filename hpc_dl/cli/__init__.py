@@ -18,6 +18,7 @@ _SECTIONS = {
         "server": "Add or remove parameter servers in a running job.",
     },
     "Run on Slurm": {
+        "supervise": "In your own batch script, save and restart the training.",
         "submit": "Submit a Python script as a job that requeues itself.",
         "sweep": "Run a hyperparameter sweep as a job array, and compare results.",
         "resume": "Resubmit a run from its last checkpoint.",

@@ -13,6 +13,7 @@ import click
 
 from hpc_dl.cli.run_status import MIN_INTERVAL, find_run, is_launched, job_statuses, poll_intervals
 from hpc_dl.errors import LaunchError, OptionError
+from hpc_dl.launch.slurm import record
 from hpc_dl.launch.slurm.record import LOG, is_task
 
 #: Bytes to read at once from the end of a log.
@@ -56,7 +57,9 @@ def command(run: str | None, follow: bool, lines: int, task: int | None, raw: bo
     if task is None and is_task(folder):
         folder, task = folder.parent, int(folder.name)
     elif task is None and run and not Path(run).is_dir() and (named := _TASK.fullmatch(run)):
-        task = int(named[1])
+        is_run_of_task = record.read(folder).template == record.OWN_SCRIPT
+        if not is_run_of_task:
+            task = int(named[1])
     path = folder / (LOG if task is None else f"{task}.log")
     if task is None and not path.exists() and (several := sorted(folder.glob("[0-9]*.log"))):
         raise OptionError(
@@ -64,10 +67,15 @@ def command(run: str | None, follow: bool, lines: int, task: int | None, raw: bo
         )
     if not path.exists() and is_launched(folder):
         raise OptionError(
-            f"{folder} has no log: only jobs from `hpc-dl submit` keep one, and this run printed "
-            "its output where it was started. To keep the output, use `hpc-dl launch ... 2>&1 | "
-            f"tee train.log`; for the metrics, run `hpc-dl report {shlex.quote(str(folder))}`"
+            f"{folder} has no log: only jobs from `hpc-dl submit` keep one, or from `hpc-dl "
+            "supervise`, and this run printed its output where it was started. To keep the output, "
+            "use `hpc-dl launch ... 2>&1 | tee train.log`; for the metrics, run "
+            f"`hpc-dl report {shlex.quote(str(folder))}`"
         )
+    if path.is_symlink() and not path.exists():
+        raise OptionError(f"the log of {folder}, {path.readlink()}, was moved or deleted")
+    if (errors := folder / record.ERROR_LOG).is_symlink():
+        click.echo(f"the job writes its stderr to {errors.readlink()}", err=True)
     _wait_until_printed(folder, path, follow)
     with path.open("rb") as log:
         _show_last(log, lines, raw)

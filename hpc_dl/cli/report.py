@@ -485,7 +485,8 @@ def _settings(
     if settings.get("comm") == "auto" and isinstance(summary.get("comm"), str):
         settings["comm"] = f"{summary['comm']} (chosen by auto)"
     if submitted:
-        settings |= {"site": submitted.site, "template": submitted.template}
+        if submitted.template != record.OWN_SCRIPT:
+            settings |= {"site": submitted.site, "template": submitted.template}
         # Hide defaults, which name a container runtime and servers even if the job uses neither.
         usual = {k: v for k, v in vars(Settings()).items() if k not in _ALWAYS}
         given = submitted.settings.items()

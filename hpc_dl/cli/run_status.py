@@ -4,7 +4,6 @@ import errno
 import json
 import os
 import re
-import shlex
 import socket
 import tempfile
 import time
@@ -136,7 +135,7 @@ def _job_status(run: Path, array: bool, job: SlurmJob, earlier: Collection[str] 
         has_logged = not events or events[-1].job not in earlier
         message = (_describe_running(folder) or message) if has_logged else ""
     if code:
-        resume = f"`hpc-dl resume {shlex.quote(str(run))}` continues it"
+        resume = f"`{record.resume_command(run)}` continues it"
         if ending is None and last.startswith("started on "):
             message = "the job was killed before it could record its end"
         # Slurm ends a job at its time limit without a word about its hang.
@@ -211,7 +210,9 @@ def last_error(log: Path) -> str:
 
 
 def _log_of(run: Path, folder: Path) -> Path:
-    """Return the log of a run, or of its task in ``folder``."""
+    """Return the log with the errors of a run, or of its task in ``folder``."""
+    if (run / record.ERROR_LOG).is_symlink():
+        return run / record.ERROR_LOG
     return run / (record.LOG if folder == run else f"{folder.name}.log")
 
 
@@ -280,7 +281,8 @@ def find_run(named: str | None) -> Path:
     if found := _owner(named, known):
         return found[0]
     raise OptionError(
-        f"{named!r} is neither a run directory nor a job of a run in {Path.cwd() / 'runs'}"
+        f"{named!r} is neither a run directory nor a job of a run in {Path.cwd() / 'runs'}. A job "
+        "of `hpc-dl supervise` has a run once it has started, or one for each JOB_TASK of an array"
     )
 
 
@@ -297,13 +299,18 @@ def _owner(named: str, known: Iterable[Path]) -> tuple[Path, str] | None:
     damaged = None
     for run in known:
         try:
-            several = record.read(run).jobs
+            submitted = record.read(run)
         except DataError as error:  # Report this only if no other run has the job.
             damaged = error
             continue
-        for one in several:
-            if jobs.ids([one]) == number and where in ((), jobs.split_cluster(one)[1]):
+        for one in submitted.jobs:
+            if jobs.ids([one]) in (number, given) and where in ((), jobs.split_cluster(one)[1]):
                 found.setdefault(one, run)
+        # A supervised task also has a plain job ID. That of one task stands for the whole array.
+        if submitted.settings.get("job_id") == named:
+            last = submitted.jobs[-1]
+            if not last.startswith(f"{named}_"):
+                found.setdefault(last, run)
     if damaged is not None and not found:
         raise damaged
     if len(found) > 1:

@@ -362,7 +362,8 @@ class Coordinator:
         run = self._files.run
         parts = [f"all stacks are in {run / hang.stacks}"] if run else []
         if self._detector.timeout == math.inf:
-            parts.append("--hang-timeout ends a job that hangs")
+            # Under plain mpirun or srun, there is no command that would take the option.
+            parts.append("HPC_DL_HANG_TIMEOUT=SECONDS or hpc-dl's --hang-timeout ends a hung job")
         return f"\nhpc-dl: {'; '.join(parts)}" if parts else ""
 
     def _end(self, hang: Hang, stacks: str, size: int) -> None:

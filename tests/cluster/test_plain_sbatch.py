@@ -1,5 +1,6 @@
 """The plain scripts in slurm/, passed to sbatch as they are. A test's jobs run side by side."""
 
+import json
 import os
 import re
 import sys
@@ -7,12 +8,17 @@ import sysconfig
 import time
 from pathlib import Path
 
+import failing_training
 import pytest
 from slurm_cluster import ROOT, TIMEOUT, Cluster
 from waiting import wait_until
 
+from hpc_dl.health.restarts import read_restarts
+from hpc_dl.launch.slurm.record import history
+
 pytestmark = [pytest.mark.system, pytest.mark.needs("slurm")]
 
+RELEASED_SCRIPT = Path(__file__).with_name("srun_0.4.0.sbatch")
 COMMON = """\
 import hashlib, os, signal, subprocess, sys, time
 from pathlib import Path
@@ -20,8 +26,8 @@ from pathlib import Path
 start = int(os.environ.get("SLURM_RESTART_COUNT", 0))
 
 def say(*words):
-    if os.environ["RANK"] == "0":
-        print(*words)
+    if os.environ.get("RANK", os.environ["SLURM_PROCID"]) == "0":
+        print(*words, flush=True)
 
 def wait_for_warning():
     say("ready", start)
@@ -35,6 +41,14 @@ from hpc_dl import world
 from hpc_dl.checkpoint import Checkpointer
 
 pause = 0.5 if start < int(sys.argv[1]) else 0
+
+def delay():
+    time.sleep(pause)
+    if world.rank() == 1 and not pause and Path("hang").exists():
+        delay.calls = getattr(delay, "calls", 0) + 1
+        if delay.calls == 30:
+            Path("hang").unlink()
+            time.sleep(1000)
 
 def finish(weights):
     digest = hashlib.sha256(b"".join(one.tobytes() for one in weights)).hexdigest()
@@ -65,7 +79,7 @@ data, model = torch.randn(2400, 8), torch.nn.Linear(8, 1)
 optimizer = hvd.DistributedOptimizer(torch.optim.Adam(model.parameters()), model.named_parameters())
 sampler = ShardedSampler(len(data), hvd.rank(), hvd.size(), batch_size=4, remainder="drop")
 loader = torch.utils.data.DataLoader(data, batch_sampler=sampler.batches, num_workers=1)
-with Checkpointer("checkpoints") as checkpoint:
+with Checkpointer("checkpoints", every_steps=20) as checkpoint:
     checkpoint.track(model=model, optimizer=optimizer, sampler=sampler)
     step = checkpoint.restore() or 0
     while sampler.epoch < 2:
@@ -73,7 +87,7 @@ with Checkpointer("checkpoints") as checkpoint:
             optimizer.zero_grad()
             (model(x) - x.sum(1, keepdim=True)).square().mean().backward()
             optimizer.step()
-            time.sleep(pause)
+            delay()
             step += 1
             checkpoint.step(step)
 finish(weight.detach().numpy() for weight in model.parameters())
@@ -88,8 +102,8 @@ model = keras.Sequential([keras.layers.Input((8,)), keras.layers.Dense(1)])
 model.compile(hvd.DistributedOptimizer(keras.optimizers.Adam()), "mse")
 x = np.random.default_rng(hvd.rank()).normal(size=(1200, 8))
 callbacks = [
-    keras.callbacks.LambdaCallback(on_train_batch_begin=lambda batch, logs: time.sleep(pause)),
-    hvd.callbacks.CheckpointCallback("checkpoints"),
+    keras.callbacks.LambdaCallback(on_train_batch_begin=lambda batch, logs: delay()),
+    hvd.callbacks.CheckpointCallback("checkpoints", every_steps=20),
 ]
 model.fit(x, x.sum(axis=1), batch_size=4, epochs=2, shuffle=False, verbose=0, callbacks=callbacks)
 finish(model.get_weights())
@@ -120,14 +134,17 @@ class Job:
         *options: str,
         slow_starts: int = 0,
         image: Path | None = None,
+        **more: str,
     ) -> None:
         self.cluster, self.folder = cluster, folder
         folder.mkdir(exist_ok=True)
         (folder / "train.py").write_text(COMMON + source)
         variables = {
-            "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
+            "PATH": f"{folder}:{Path(sys.executable).parent}:{os.environ['PATH']}",
             "KERAS_BACKEND": "tensorflow",
             "OMPI_MCA_mpi_yield_when_idle": "1",
+            "SLURM_MPI_TYPE": "pmix",  # as a site's MPI module sets it
+            **more,
         }
         if image is not None:
             (folder / "train.sif").symlink_to(image)
@@ -142,7 +159,20 @@ class Job:
 
     @property
     def log(self) -> str:
-        return "".join(path.read_text() for path in self.folder.glob(f"train-{self.id}.log"))
+        return "".join(path.read_text() for path in self.folder.glob(f"*-{self.id}.*"))
+
+    @property
+    def run(self) -> Path:
+        return self.folder / "runs" / f"train-{self.id}"
+
+    def hpc_dl(self, command: str, *options: str, task: str = "") -> str:
+        done = self.cluster.hpc_dl(self.folder, command, self.id + task, *options)
+        assert done.returncode == 0, done.stderr
+        return done.stdout
+
+    def status(self, task: str = "") -> dict:
+        (found,) = json.loads(self.hpc_dl("status", "--json", task=task))
+        return found
 
     def wait_for(self, text: str) -> None:
         assert wait_until(lambda: text in self.log, TIMEOUT), self.log
@@ -172,12 +202,12 @@ class Job:
         return [int(step) for step in re.findall(r"saved at step (\d+) on SIGUSR1", self.log)]
 
 
-def test_the_scripts_differ_only_in_their_settings_and_their_launcher() -> None:
-    """So the endings that are tested with one script hold for the others."""
-    scripts = [path.read_text() for path in ROOT.glob("slurm/*.sbatch")]
-    shared = r"(?s)(#SBATCH.*?\n\n).*(\nrequeues=.*?\n\n).*(python3 -m .*)"
-    assert len(scripts) == 4
-    assert len({re.findall(shared, script)[0] for script in scripts}) == 1
+def edited(path: Path, old: str, new: str) -> Path:
+    """Write a copy of srun.sbatch with one change."""
+    text = (ROOT / "slurm/srun.sbatch").read_text()
+    assert old in text
+    path.write_text(text.replace(old, new))
+    return path
 
 
 def test_a_job_is_requeued_only_if_it_has_stopped_on_the_warning(
@@ -186,61 +216,65 @@ def test_a_job_is_requeued_only_if_it_has_stopped_on_the_warning(
     early = "start or wait_for_warning()\n" + NUMPY
     training = Job(cluster, tmp_path / "training", "mpirun", NUMPY, slow_starts=1)
     starting = Job(cluster, tmp_path / "start up", "srun", early, slow_starts=1)
+    released = Job(cluster, tmp_path / "released", RELEASED_SCRIPT, NUMPY, slow_starts=1)
     finishing = Job(cluster, tmp_path / "finishing", "horovod", "wait_for_warning()")
-    failing = Job(cluster, tmp_path / "failing", "mpirun", "wait_for_warning(); 1 / 0")
-    cancelled = Job(cluster, tmp_path / "cancelled", "srun", NUMPY, slow_starts=1)
-    for job in (starting, training, finishing, failing):
+    failing = Job(cluster, tmp_path / "failing", "srun", "wait_for_warning(); 1 / 0")
+    cancelled = Job(cluster, tmp_path / "cancelled", "mpirun", NUMPY, slow_starts=1)
+    for job in (starting, training, released, finishing, failing):
         job.warn()
     cancelled.wait_for("ready")
-    cluster.slurm("scancel", cancelled.id)
-    control = Job(cluster, tmp_path / "control", "srun", NUMPY)
+    cancelled.hpc_dl("cancel")
+    control = Job(cluster, tmp_path / "control", "minimal", NUMPY)
 
     finishing.ends_as("COMPLETED", 0)
+    assert finishing.status()["state"] == "finished"
+    assert "before completion" not in finishing.hpc_dl("report")
     failing.ends_as("FAILED", 0)
-    assert "ZeroDivisionError" in failing.log
+    assert "ZeroDivisionError" in failing.status()["said"]
     cancelled.ends_as("CANCELLED", 0)
-    assert re.search(r"saved at step \d+ on SIGTERM", cancelled.log), cancelled.log
+    assert len(cancelled.saved_steps()) == 1, cancelled.log
     control.ends_as("COMPLETED", 0)
-    for job in (training, starting):
+    for job in (training, starting, released):
         job.ends_as("COMPLETED", 1)
         assert len(job.saved_steps()) == 1, job.log
         assert job.weights() == control.weights()
-    assert not list(control.folder.glob("runs/*/.start-*"))
+    assert training.hpc_dl("logs", "--lines=999") == training.log
+    assert training.log.startswith("hpc-dl: running `mpirun")  # There is nothing to warn of.
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("script", ["srun", "mpirun"])
 def test_other_endings(cluster: Cluster, tmp_path: Path, script: str) -> None:
-    edited = tmp_path / "edited.sbatch"
-    text = (ROOT / "slurm" / f"{script}.sbatch").read_text()
-    text = text.replace("max_requeues=20", "max_requeues=1")
-    edited.write_text(text.replace("\n}\n", '\necho "ready $requeues"; sleep 5\n}\n'))
-    limit = ("--time=1", "--signal=B:USR1@10")
     wide = ("--ntasks-per-node=2", "--cpus-per-task=2")
-
-    unsaved = Job(cluster, tmp_path / "unsaved", script, "time.sleep(600)", *limit)
-    in_setup = Job(cluster, tmp_path / "setup", edited, NUMPY, slow_starts=2)
-    in_setup.warn()
+    kills = NUMPY.replace("begin =", "world.rank() and os.kill(os.getpid(), 9); begin =")
     own = Job(cluster, tmp_path / "own", script, OWN_HANDLER)
     sized = Job(cluster, tmp_path / "sized", script, NUMPY, *wide)
-    killed = Job(cluster, tmp_path / "killed", script, "os.kill(os.getpid(), 9)")
+    killed = Job(cluster, tmp_path / "killed", script, kills)
     cancelled = Job(cluster, tmp_path / "cancelled", script, NUMPY, slow_starts=1)
     own.warn()
-    in_setup.warn(1)
-    cancelled.warn()
+    cancelled.wait_for("ready")
     cluster.slurm("scancel", cancelled.id)
 
     own.ends_as("COMPLETED", 1)
     sized.ends_as("COMPLETED", 0)
     assert "on 4 ranks over mpi" in sized.log
     killed.ends_as("FAILED", 0)
+    assert killed.status()["said"].startswith("rank 1 on "), killed.log
     cancelled.ends_as("CANCELLED", 0)
-    in_setup.ends_as("FAILED", 1)
-    assert len(in_setup.saved_steps()) == 2
-    assert "max_requeues=1" in in_setup.log
-    again = Job(cluster, in_setup.folder, script, NUMPY, slow_starts=2)
-    again.wait_for(f"resuming after step {in_setup.saved_steps()[1]},")
-    unsaved.ends_as("TIMEOUT", 0)
+    if script == "srun":
+        assert re.search(r"saved at step \d+ on SIG", cancelled.log), cancelled.log
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("command", ["train.py", "-m train", "srun sh -c 'python3 train.py $0'"])
+def test_other_forms_of_the_command(cluster: Cluster, tmp_path: Path, command: str) -> None:
+    script = edited(tmp_path / "a", "srun --gpu-bind=none python3 train.py", command)
+    job = Job(cluster, tmp_path / "job", script, NUMPY, slow_starts=1)
+    job.warn()
+    job.ends_as("COMPLETED", 1)
+    assert f"resuming after step {job.saved_steps()[0]}," in job.log
+    assert "on 2 ranks" in job.log
+    assert ("go unnoticed" in job.log) == ("sh -c" in command)
 
 
 @pytest.mark.slow
@@ -263,46 +297,114 @@ def test_a_script_that_starts_over_is_not_requeued_again(cluster: Cluster, tmp_p
     job.warn()
     job.warn(1)
     job.ends_as("FAILED", 1)
-    assert "not requeued: the script has started from scratch" in job.log
+    assert "not requeued, because the script has started from scratch" in job.log
 
 
 @pytest.mark.slow
-def test_strict_mode_a_failed_setup_and_a_busy_controller(cluster: Cluster, tmp_path: Path) -> None:
-    text = (ROOT / "slurm/srun.sbatch").read_text()
-    fails_once = 'NAME() { ! mkdir NAME 2>/dev/null && command NAME "$@"; }\n'
-    busy = "".join(fails_once.replace("NAME", name) for name in ("squeue", "scontrol"))
-    (tmp_path / "a").write_text(text.replace("script=(", f"set -euo pipefail\n{busy}script=("))
-    (tmp_path / "b").write_text(text.replace("setup() {", "setup() { source missing/activate"))
-    strict = Job(cluster, tmp_path / "strict", tmp_path / "a", OWN_HANDLER)
-    broken = Job(cluster, tmp_path / "broken", tmp_path / "b", "")
-    strict.warn()
-    strict.ends_as("COMPLETED", 1)
-    assert "not requeued" not in strict.log
-    broken.ends_as("FAILED", 0)
-
-
-def test_a_launcher_that_hangs_after_an_error_is_killed(cluster: Cluster, tmp_path: Path) -> None:
-    """Open MPI 5's mpirun sometimes does, if ranks on several nodes fail at once."""
-    text = (ROOT / "slurm/mpirun.sbatch").read_text().replace("> 120", "> 1")
-    hangs = 'set -u; mpirun() { command mpirun "$@"; exec sleep 900; }\n'
-    (tmp_path / "a").write_text(text.replace("script=(", f"{hangs}script=("))
-    job = Job(cluster, tmp_path / "job", tmp_path / "a", "1 / 0")
+def test_a_job_that_may_not_be_requeued_saves_and_can_be_continued(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    job = Job(cluster, tmp_path, "srun", NUMPY, "--no-requeue", slow_starts=1)
+    job.warn()
     job.ends_as("FAILED", 0)
-    assert "Killed" in job.log
+    assert job.log.startswith("hpc-dl: Slurm does not allow this job to be requeued")
+    assert "saved; not requeued" in job.log
+    status = job.status()
+    assert (status["state"], status["code"]) == ("stopped", 75)
+    assert f"HPC_DL_RUN_DIR=runs/train-{job.id} sbatch" in status["said"]
+    for _ in range(2):  # A new job also runs if the run has finished, for example to train longer.
+        again = Job(cluster, tmp_path, "srun", NUMPY, HPC_DL_RUN_DIR=str(job.run))
+        again.ends_as("COMPLETED", 0)
+        assert "resuming after step" in again.hpc_dl("logs")
+
+
+@pytest.mark.slow
+def test_a_missing_or_early_warning_causes_no_loop(cluster: Cluster, tmp_path: Path) -> None:
+    without = edited(tmp_path / "a", "#SBATCH --signal=B:USR1@300\n", "")
+    to_steps = edited(tmp_path / "b", "B:USR1@300", "USR1@180")
+    hidden = ("--time=3", "--signal=B:USR1@170")
+    early = Job(cluster, tmp_path / "early", "srun", NUMPY, "--time=3", slow_starts=1)
+    missing = Job(cluster, tmp_path / "missing", without, NUMPY, "--time=1", slow_starts=1)
+    direct = Job(cluster, tmp_path / "direct", to_steps, OWN_HANDLER, "--time=4")
+    unseen = Job(cluster, tmp_path / "unseen", without, NUMPY, *hidden, slow_starts=3)
+    missing.ends_as("COMPLETED", 1)
+    assert missing.log.startswith("hpc-dl: the batch script has no --signal")
+    early.ends_as("COMPLETED", 1)
+    assert "little or no time to train" in early.log.splitlines()[0]
+    assert read_restarts(early.run)[0].time - history(early.run)[0].time > 70
+    direct.wait_for_end()
+    assert "has no `B:`" in direct.log.splitlines()[0]
+    assert "; requeued" not in direct.log
+    unseen.wait_for("the first two starts were stopped almost at once")
+
+
+@pytest.mark.slow
+def test_a_preempted_job_continues(cluster: Cluster, tmp_path: Path) -> None:
+    """Its warning would come too early, but that of a preemption must not be postponed."""
+    script = edited(tmp_path / "a", "@300", "@14300")
+    job = Job(cluster, tmp_path / "job", script, NUMPY, "--signal=B:USR1@300", slow_starts=1)
+    job.wait_for("ready 0")
+    urgent = ("--partition=high", "--nodes=4", "--exclusive", "--output=/dev/null", "--wrap=true")
+    cluster.slurm("sbatch", *urgent)
+    job.wait_for("weights")
+    assert f"resuming after step {job.saved_steps()[0]}," in job.log
+
+
+@pytest.mark.slow
+def test_a_node_with_ecc_errors_joins_the_excluded_ones(cluster: Cluster, tmp_path: Path) -> None:
+    failing_training.add_nvidia_smi(tmp_path, "h2")
+    source = "sys.argv[1] = 'ecc'\n" + Path(failing_training.__file__).read_text()
+    job = Job(cluster, tmp_path, "srun", source, "--exclude=h3")
+    job.ends_as("COMPLETED", 1)
+    assert "h4 begins at step 30" in job.log
+    assert failing_training.expected_result() in job.log
+
+
+@pytest.mark.slow
+def test_misplaced_commands_are_explained(cluster: Cluster, tmp_path: Path) -> None:
+    def start(name: str, new: str) -> Job:
+        script = edited(tmp_path / f"{name}.sbatch", "exec hpc-dl", new)
+        return Job(cluster, tmp_path / name, script, "")
+
+    inside = start("inside", "srun hpc-dl")
+    twice = start("twice", "hpc-dl supervise train.py\nexec hpc-dl")
+    inside.ends_as("FAILED", 0)
+    assert "must run once for the whole job" in inside.log
+    twice.ends_as("FAILED", 0)
+    assert twice.log.count("write `exec hpc-dl supervise") == 1
+    assert "its own --run-dir" in twice.log
 
 
 @pytest.mark.slow
 def test_an_array_requeues_only_the_task_that_has_stopped(cluster: Cluster, tmp_path: Path) -> None:
     """The job ID of the last task is also that of the whole array."""
-    source = 'if os.environ["SLURM_ARRAY_TASK_ID"] == "0": sys.exit()\n' + OWN_HANDLER
-    job = Job(cluster, tmp_path / "job", "srun", source, "--array=0-1")
+    job = Job(cluster, tmp_path / "job", "srun", OWN_HANDLER, "--array=0-1")
     job.wait_for("ready 0")
     cluster.slurm("scancel", "--batch", "--signal=USR1", f"{job.id}_1")
     job.wait_for("ready 1")
+    assert job.log.startswith("hpc-dl: running")
     assert "Restarts=0" in cluster.slurm("scontrol", "show", "job", f"{job.id}_0")
+    assert job.status(task="_1")["starts"] == 2
+    job.hpc_dl("cancel", task="_0")
+    assert "exited on the stop signal; cancelled" in job.hpc_dl("logs", task="_0")
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(("array", "state"), [("1-2", "failed"), ("1-2%1", "finished")])
+def test_only_a_chain_may_end_with_the_weights_of_another_task(
+    cluster: Cluster, tmp_path: Path, array: str, state: str
+) -> None:
+    source = NUMPY.replace("finish(state", "    checkpoint.save(500)\nfinish(state")
+    in_turn = ("--nodes=1", "--nodelist=h1", "--exclusive")
+    job = Job(cluster, tmp_path, "srun", source, f"--array={array}", *in_turn)
+    job.wait_for_end()
+    assert job.status(task="_1")["state"] == "finished"
+    assert job.status(task="_2")["state"] == state
+    assert f"task {job.id}_1" in job.log
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("source", [TORCH, KERAS], ids=["torch", "keras"])
 @pytest.mark.parametrize(
     "scripts",
     [
@@ -310,23 +412,49 @@ def test_an_array_requeues_only_the_task_that_has_stopped(cluster: Cluster, tmp_
         pytest.param(("container",), marks=pytest.mark.needs("apptainer"), id="container"),
     ],
 )
-def test_two_time_limits_do_not_change_the_weights(
-    cluster: Cluster, tmp_path: Path, request: pytest.FixtureRequest, scripts: tuple[str, ...]
+def test_a_time_limit_a_dead_node_and_a_hang_do_not_change_the_weights(
+    cluster: Cluster,
+    tmp_path: Path,
+    request: pytest.FixtureRequest,
+    scripts: tuple[str, ...],
+    source: str,
 ) -> None:
     image = request.getfixturevalue("image") if "container" in scripts else None
-    jobs, controls = {}, {}
-    for name, source in {"torch": TORCH, "keras": KERAS}.items():
-        controls[name] = Job(cluster, tmp_path / name, "srun", source)
-        for script in scripts:  # Slurm sends the scripts' own warning after 90 to 120 s.
-            folder = tmp_path / f"{name}-{script}"
-            jobs[name, script] = Job(
-                cluster, folder, script, source, "--time=7", slow_starts=2, image=image
-            )
-    for (name, script), job in jobs.items():
-        job.wait_for_end(timeout=900)
-        steps = job.saved_steps()
-        job.ends_as("COMPLETED", len(steps))
-        assert len(steps) >= 2  # On a busy machine, the third start may reach its limit too.
-        assert job.log.count("resuming after step") == len(steps), job.log
-        controls[name].ends_as("COMPLETED", 0)
-        assert job.weights("horovod" if script == "horovod" else "mpi") == controls[name].weights()
+    control = Job(cluster, tmp_path / "control", "minimal", source)
+    control.ends_as("COMPLETED", 0)
+    options = {"slow_starts": 2, "image": image, "HPC_DL_HANG_TIMEOUT": "20"}
+    jobs = [Job(cluster, tmp_path / name, name, source, **options) for name in scripts]
+
+    def update(job: Job, setting: str) -> None:
+        cluster.slurm("scontrol", "update", f"JobId={job.id}", setting)
+
+    def newest(job: Job) -> list[Path]:
+        return sorted(job.folder.glob("checkpoints/*/manifest.json"))[-1:]
+
+    for job in jobs:
+        (job.folder / "hang").touch()
+        assert wait_until(lambda job=job: newest(job), TIMEOUT), job.log
+        update(job, "TimeLimit=5")  # Slurm's warning is now due, however slow the start-up was.
+    for job in jobs:
+        job.wait_for("saved; requeued")
+        update(job, "TimeLimit=60")
+    for job in jobs:
+        job.wait_for("resuming after step")
+    lost = set()
+    for job in jobs:
+        listed = (job.run / "slurm/nodes").read_text().strip()
+        nodes = cluster.slurm("scontrol", "show", "hostnames", listed).split()
+        if lost.isdisjoint(nodes):
+            lost.add(nodes[1])
+    for node in lost:
+        cluster.power_off(node)
+    try:
+        for job, name in zip(jobs, scripts, strict=True):
+            job.wait_for_end(timeout=900)
+            job.ends_as("COMPLETED", 2)
+            assert job.log.count("resuming after step") == 3, job.log
+            assert read_restarts(job.run)[-1].cause == "hang"
+            assert job.weights("horovod" if name == "horovod" else "mpi") == control.weights()
+    finally:
+        for node in lost:
+            cluster.power_on(node)

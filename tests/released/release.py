@@ -72,6 +72,8 @@ class Release:
         command = ["git", "archive", self.commit]
         archive = subprocess.check_output(command, cwd=ROOT, timeout=120)
         subprocess.run(["tar", "x"], cwd=tree, input=archive, timeout=120, check=True)
+        # Users keep copies of the batch scripts, so the release's own must still work.
+        shutil.copytree(tree / "slurm", tree / "copied/slurm")
         for name in LINKED:
             if (tree / name).exists():
                 shutil.rmtree(tree / name)

@@ -33,6 +33,7 @@ class Restarts(NamedTuple):
         recoveries: After a hang or a device error, the number of restarts within Slurm allocations
             so far. They count towards ``allowed``.
         unconditional: The number of restarts that follow any failure, whether or not the job saves.
+        may_requeue: Whether Slurm allows the job to be requeued.
     """
 
     used: int = 0
@@ -42,6 +43,7 @@ class Restarts(NamedTuple):
     in_place: bool = False
     recoveries: int = 0
     unconditional: int = 0
+    may_requeue: bool = True
 
 
 class Decision(NamedTuple):
@@ -92,6 +94,8 @@ def decide(
         limit = f"giving up after {restarts.recoveries} restarts"
     elif is_recovery and (restarts.in_place or not faulty):
         return Decision(RESTART, f"{reason}; restarting")
+    elif not restarts.may_requeue:
+        limit = "not requeued, because Slurm does not allow that for this job"
     else:
         return Decision(REQUEUE, reason)
     return Decision(

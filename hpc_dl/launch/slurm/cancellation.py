@@ -31,10 +31,14 @@ def save_before_cancel(
         found: The run's jobs as sbatch printed them, each with its state or those of its tasks.
         say: Shows a message to the user.
     """
-    seconds = record.read(run).settings.get("warn_seconds", 0)
+    submitted = record.read(run)
+    seconds = submitted.settings.get("warn_seconds", 0)
     if not seconds:  # The script expects no stop request.
         return
-    folders = {name: run / jobs.ids([name]).partition("_")[2] for name in _running(found)}
+    if submitted.template == record.OWN_SCRIPT:  # Each task of such an array is a run of its own.
+        folders = dict.fromkeys(_running(found), run)
+    else:
+        folders = {name: run / jobs.ids([name]).partition("_")[2] for name in _running(found)}
     asked = {name: folder for name, folder in folders.items() if _mark_cancelled(folder)}
     if not asked:
         return

@@ -151,14 +151,22 @@ def find(job: str) -> list[SlurmJob]:
     return [parse(line) for line in shown.splitlines() if line.startswith("JobId=")]
 
 
-def parse(line: str) -> SlurmJob:
-    """Read a line of ``scontrol --oneliner show job``."""
+def parse_fields(line: str) -> dict[str, str]:
+    """Split a line of ``scontrol --oneliner show job`` into its keys and values."""
     keys = list(_FIELDS.finditer(line))
+    if not keys:
+        return {}
     ends = [key.start() for key in keys[1:]] + [len(line)]
     fields: dict[str, str] = {}
     for key, end in zip(keys, ends, strict=True):
         # The first occurrence of a key wins, because the command at the end can contain anything.
         fields.setdefault(key[1], line[key.end() : end].strip())
+    return fields
+
+
+def parse(line: str) -> SlurmJob:
+    """Read a line of ``scontrol --oneliner show job``."""
+    fields = parse_fields(line)
     code, _, number = fields.get("ExitCode", "0:0").partition(":")
     name = fields["JobId"]
     if "ArrayTaskId" in fields:

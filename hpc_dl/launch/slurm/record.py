@@ -7,6 +7,7 @@ import importlib.metadata
 import json
 import os
 import platform
+import shlex
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
@@ -23,6 +24,10 @@ from hpc_dl.errors import DataError, OptionError
 from hpc_dl.launch.restarts.ending import Ending, read_ending
 
 SCRIPT, LOG, ENVIRONMENT = "job.sbatch", "job.log", "environment.txt"
+#: The template in the record of ``hpc-dl supervise``, whose batch script is the user's.
+OWN_SCRIPT = "own script"
+#: A link to the stderr of such a job, if it has a separate file.
+ERROR_LOG = "job.err"
 
 
 @dataclass(frozen=True)
@@ -107,6 +112,14 @@ def read(run: Path) -> Record:
         ) from None
     except (OSError, ValueError, KeyError, TypeError, RecursionError) as error:
         raise DataError(f"{path} cannot be read: {error}") from error
+
+
+def resume_command(run: Path) -> str:
+    """Return the command that continues a run whose job has ended."""
+    quoted = shlex.quote(str(run))
+    if read(run).template == OWN_SCRIPT:
+        return f"HPC_DL_RUN_DIR={quoted} sbatch SCRIPT"
+    return f"hpc-dl resume {quoted}"
 
 
 class HistoryEvent(NamedTuple):

@@ -301,6 +301,11 @@ def resume(
         LaunchError: Slurm does not answer.
     """
     saved = record.read(run)
+    if saved.template == record.OWN_SCRIPT:
+        raise OptionError(
+            f"{run} was started by your own batch script; to continue it, submit that script with "
+            f"the same arguments, as in `{record.resume_command(run)}`"
+        )
     # New code alone does not repeat the finished tasks of a sweep.
     has_new_code = update_code and saved.template != "array" and storage.describe_changes(run)
     continues = bool(arguments or has_new_code)

@@ -1,12 +1,12 @@
 """Restart a Slurm job after a preemption, its time limit, a hang, or a node or device failure.
 
-This program runs on the job's first node, with ``job.sbatch`` as its child. When Slurm signals the
-time limit or a preemption, the ranks save and exit. `classify` then turns the `Facts` about that
-start into an `Ending`, and `decide` chooses whether to end the job, requeue it, or rerun its
-script.
+This program runs on the job's first node, with ``job.sbatch`` or the command of
+``hpc-dl supervise`` as its child. When Slurm signals the time limit or a preemption, the ranks save
+and exit. `classify` then turns the `Facts` about that start into an `Ending`, and `decide` chooses
+whether to end the job, requeue it, or rerun its script.
 
 It runs outside the job's Python environment, so it and its `MODULES` may use only Python 3.6 and
-the standard library. Each run directory has a copy of them, which an upgrade does not affect.
+the standard library. Each submitted run has a copy of them, which an upgrade does not affect.
 """
 
 import argparse
@@ -23,7 +23,7 @@ import time
 from contextlib import suppress
 from pathlib import Path
 from types import ModuleType
-from typing import Any, Dict, List, Mapping, MutableMapping, Optional
+from typing import Any, Dict, List, Mapping, MutableMapping, Optional, Sequence
 
 if not __package__:
     # The package's own __init__.py needs a newer Python, so an empty package takes its place. The
@@ -125,6 +125,8 @@ class Supervisor:
         parts = ("SLURM_JOB_NODELIST", "SLURM_JOB_NODELIST_HET_GROUP_1")
         self.nodes = ",".join(environ[name] for name in parts if environ.get(name))
         self.signalled = self.requeued = False
+        self.has_postponed = False
+        """Whether a warning has arrived that is due at ``--earliest-stop``."""
         self.is_stuck = False
         """Whether the ranks of a hung job have outlived their kill, and so still hold its nodes."""
         self.evidence, self.log_offset = Evidence(options.run), 0
@@ -294,6 +296,9 @@ class Supervisor:
         script = self.start_script({})
         deadline = failed_at = float("inf")
         while True:
+            if self.has_postponed and time.time() >= self.options.earliest_stop:
+                self.has_postponed = False
+                os.kill(os.getpid(), signal.SIGUSR1)
             waited = signal.sigtimedwait(SIGNALS, KILL_TIMEOUT / 8)
             # If this process was suspended past the timeout, CPython returns uninitialized memory.
             if waited is None or waited.si_signo not in SIGNALS:
@@ -314,6 +319,11 @@ class Supervisor:
                 if script.poll() is not None:
                     return script.returncode if script.returncode >= 0 else 128 - script.returncode
                 continue
+            if received == signal.SIGUSR1 and self.is_early_warning():
+                self.has_postponed = True
+                left = self.options.earliest_stop - time.time()
+                write(f"SIGUSR1 has come too early, so the job trains for another {left:.0f} s")
+                continue
             self.signalled = True
             # Before the signal, so that a rank can tell it from one that somebody else has sent.
             self.append(STOP_FILE, f"{received} {time.time():.3f}")
@@ -326,6 +336,12 @@ class Supervisor:
                     # Without a grace time, Slurm may kill the ranks and the supervisor before the
                     # save completes.
                     self.requeued = call("scontrol", "requeue", self.job) is not None
+
+    def is_early_warning(self) -> bool:
+        """Return whether a stop request precedes ``--earliest-stop``, and can wait until then."""
+        if time.time() >= self.options.earliest_stop:
+            return False
+        return self.stop_request(job_state(self.job)) in ("", SIGNAL)
 
     def end_stuck_mpirun(self, script: int, waited: float) -> None:
         """Kill the job script's mpirun if it is still running long after a rank has failed.
@@ -376,10 +392,19 @@ class Supervisor:
         )
         unsaved = 0 if saved else len(self.read("unsaved").splitlines()) + 1
         restarts = Restarts(
-            self.start, options.restarts, unsaved, options.after_errors, options.elastic
+            self.start,
+            options.restarts,
+            unsaved,
+            options.after_errors,
+            options.elastic,
+            may_requeue=not options.no_requeue,
         )
         if self.is_cancelled():
             ending = ending._replace(message=f"{ending.message}; cancelled", is_final=True)
+        elif ending.cause == SIGNAL and time.time() < options.earliest_stop:
+            # The warning could not be postponed, and would stop every start this early.
+            message = f"{ending.message}; not requeued, because --signal leaves no time to train"
+            ending = ending._replace(message=message, is_final=True)
         if facts.failure and ending.cause in (HANG, DEVICE_ERROR) and not ending.is_final:
             decision = self.recover(facts.failure, ending, restarts)
         else:
@@ -582,9 +607,9 @@ class Supervisor:
                     by_slurm = False
                     self.append("extra-start", self.id)
             if not (self.requeued or by_slurm or call("scontrol", "requeue", self.job) is not None):
-                reason = (
-                    "Slurm refused to requeue the job; run `hpc-dl resume`, or use --template chain"
-                )
+                reason = "Slurm refused to requeue the job"
+                if not self.options.own_script:
+                    reason += "; run `hpc-dl resume`, or use --template chain"
                 return self.end(os.EX_TEMPFAIL, reason)
             is_pending = state.ending or not by_slurm
         if is_pending:
@@ -700,22 +725,28 @@ def write(text: str) -> None:
         os.write(1, f"hpc-dl: {text}\n".encode("utf-8", "surrogateescape"))
 
 
+def create(arguments: Sequence[str]) -> Supervisor:
+    """Return a supervisor with the options that ``_supervisor.j2`` or `supervised_run` passes."""
+    parser = argparse.ArgumentParser()
+    parser.add_argument("--restarts", type=int, default=100)
+    for name in ("--after-errors", "--chain", "--elastic", "--no-requeue", "--own-script"):
+        parser.add_argument(name, action="store_true")
+    parser.add_argument("--exclude")
+    parser.add_argument("--earliest-stop", type=float, default=0.0, metavar="UNIX_TIME")
+    parser.add_argument("run")
+    parser.add_argument("script")
+    options = parser.parse_args(arguments)
+    outcome = os.path.join(options.run, "slurm", OUTCOME)
+    environ = dict(os.environ, HPC_DL_RUN_DIR=options.run, HPC_DL_OUTCOME=outcome)
+    return Supervisor(options, environ)
+
+
 def main() -> int:
-    """Run a job script under supervision, with the options that ``_supervisor.j2`` passes."""
+    """Run a job script under supervision."""
     signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
     for number in SIGNALS:  # bash cannot trap a signal that it inherits as ignored.
         signal.signal(number, signal.SIG_DFL)
-    parser = argparse.ArgumentParser()
-    parser.add_argument("--restarts", type=int, default=100)
-    for name in ("--after-errors", "--chain", "--elastic"):
-        parser.add_argument(name, action="store_true")
-    parser.add_argument("--exclude")
-    parser.add_argument("run")
-    parser.add_argument("script")
-    options = parser.parse_args()
-    outcome = os.path.join(options.run, "slurm", OUTCOME)
-    environ = dict(os.environ, HPC_DL_RUN_DIR=options.run, HPC_DL_OUTCOME=outcome)
-    return Supervisor(options, environ).main()
+    return create(sys.argv[1:]).main()
 
 
 if __name__ == "__main__":

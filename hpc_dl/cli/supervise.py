@@ -1,0 +1,87 @@
+"""``hpc-dl supervise``: make a user's own batch job save, restart and requeue itself."""
+
+import os
+import signal
+from pathlib import Path
+
+import click
+
+from hpc_dl.cli.options import as_horovod_option
+from hpc_dl.core.launcher_env import AS_HOROVOD, HANG_TIMEOUT, RUN_DIR
+from hpc_dl.errors import OptionError
+from hpc_dl.launch.slurm.settings import Settings
+from hpc_dl.launch.slurm.supervised_run import supervise
+
+
+@click.command("supervise", context_settings={"allow_interspersed_args": False})
+@click.argument("words", nargs=-1, required=True, type=click.UNPROCESSED, metavar="COMMAND...")
+@click.option("-m", "is_module", is_flag=True, help="COMMAND begins with a Python module.")
+@click.option(
+    "--run-dir",
+    type=click.Path(file_okay=False, path_type=Path),
+    envvar=RUN_DIR,
+    help="The run directory, which all nodes must share and a requeue must not change. Default: "
+    "$HPC_DL_RUN_DIR, or runs/NAME-JOB.",
+)
+@click.option(
+    "--hang-timeout",
+    type=click.FloatRange(min=0),
+    default=1800,
+    show_default=True,
+    metavar="SECONDS",
+    envvar=HANG_TIMEOUT,
+    help="Restart a job that has made no progress for this long. With 0, hangs are only diagnosed.",
+)
+@click.option(
+    "--restarts",
+    type=click.IntRange(min=0),
+    default=Settings.restarts,
+    show_default=True,
+    metavar="N",
+    help="The maximum number of requeues and restarts.",
+)
+@as_horovod_option
+def command(
+    words: tuple[str, ...],
+    is_module: bool,
+    run_dir: Path | None,
+    hang_timeout: float,
+    restarts: int,
+    as_horovod: bool,
+) -> None:
+    """Run the training of your own batch script, and restart it when it is interrupted.
+
+    Put `exec hpc-dl supervise` before the script's srun, mpirun or container command. The job then
+    saves before its time limit and is requeued, as it is after a preemption or a node failure. It
+    restarts after a hang or a device error. `status`, `logs`, `cancel` and `report` take its ID.
+
+    The first `python SCRIPT.py` or `python -m MODULE` in COMMAND runs through hpc_dl's worker
+    module. If COMMAND is only a script with its arguments, srun starts one rank per task.
+
+    \b
+    The batch script needs:
+      #SBATCH --signal=B:USR1@300
+      #SBATCH --requeue
+      #SBATCH --open-mode=append
+
+    \b
+    Examples:
+      hpc-dl supervise srun python train.py --epochs 90
+      hpc-dl supervise --hang-timeout 600 mpirun python train.py
+      hpc-dl supervise srun apptainer exec --nv train.sif python3 train.py
+      hpc-dl supervise train.py
+    """
+    if words[0].partition("=")[0].isidentifier() and "=" in words[0]:
+        raise OptionError(f"{words[0]} is not a command; export the variable in an earlier line")
+    environ = dict(os.environ)
+    environ[HANG_TIMEOUT] = f"{hang_timeout:g}"
+    if as_horovod:
+        environ[AS_HOROVOD] = "1"
+    if is_module:
+        words = ("-m", *words)
+    # A warning that arrives from now on waits for the supervisor, which replaces this process.
+    blocked = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
+    try:
+        supervise(words, run_dir, restarts, environ)
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, blocked)

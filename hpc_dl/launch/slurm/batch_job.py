@@ -1,0 +1,189 @@
+"""Find out how a user's own batch job was submitted, and what could keep it from surviving."""
+
+import math
+import os
+import re
+import shutil
+import signal
+import time
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from hpc_dl.core.launcher_env import scheduled_job
+from hpc_dl.core.processes import read_proc
+from hpc_dl.errors import MissingComponentError, OptionError
+from hpc_dl.launch.slurm import jobs
+from hpc_dl.launch.slurm.render import STARTUP_SECONDS
+from hpc_dl.launch.slurm.scontrol import try_call
+
+_RECOMMENDED = "#SBATCH --signal=B:USR1@300"
+#: The value of sbatch's option: ``[{R|B}:]SIGNAL[@SECONDS]``.
+_SIGNAL = re.compile(r"(?:([RB]+):)?(?:SIG)?(\w+)(?:@(\d+))?")
+#: Slurm's default for the seconds, and how much earlier than requested it may send the signal.
+_DEFAULT_SECONDS = 60
+_IMPRECISION = 60
+
+
+@dataclass(frozen=True)
+class WarningSignal:
+    """The signal that Slurm sends before a job's time limit.
+
+    Args:
+        text: The value of ``--signal``.
+        name: The signal's name without ``SIG``, or its number.
+        seconds: How long before the limit it is sent.
+        is_for_batch_script: Whether it goes to the batch script instead of the job's steps.
+    """
+
+    text: str
+    name: str
+    seconds: int
+    is_for_batch_script: bool
+
+    def is_signal(self, number: signal.Signals) -> bool:
+        """Return whether the warning is a certain signal."""
+        return self.name in (number.name.removeprefix("SIG"), str(number.value))
+
+
+@dataclass(frozen=True)
+class BatchJob:
+    """The batch job that this process runs in.
+
+    Args:
+        number: The job ID, such as ``12``, or ``12_3`` for a task of an array.
+        start: The number of requeues so far.
+        began: The Unix time of this start.
+        limit: The time limit in seconds, which is infinite if it is unknown.
+        may_requeue: Whether Slurm allows a requeue.
+        excluded: The node list of ``--exclude``.
+        warning: The signal before the limit, if the batch script requests one.
+        receives_signals: Whether this process has replaced the batch script's shell.
+    """
+
+    number: str
+    start: int
+    began: float
+    limit: float
+    may_requeue: bool
+    excluded: str
+    warning: WarningSignal | None
+    receives_signals: bool
+
+    @property
+    def is_warned_too_early(self) -> bool:
+        """Whether the warning may arrive before the script has had time to train."""
+        if self.warning is None:
+            return False
+        earliest = self.limit - self.warning.seconds - _IMPRECISION
+        return earliest < min(STARTUP_SECONDS, self.limit / 2)
+
+
+def find_batch_job(environ: Mapping[str, str]) -> BatchJob:
+    """Ask Slurm about the current job.
+
+    Raises:
+        OptionError: This process was not started by a batch script.
+        MissingComponentError: Slurm's commands are not on ``PATH``.
+    """
+    number, start = scheduled_job(environ)
+    elsewhere = (
+        "`hpc-dl supervise` belongs in a batch script that you pass to sbatch. In an interactive "
+        "allocation, use `hpc-dl launch --allocation`"
+    )
+    if not number:
+        raise OptionError(elsewhere)
+    # The variables of a step do not tell, because sbatch passes on those of an interactive one.
+    if re.match(r"slurmstepd: \[\d+\.\d", read_proc(f"{os.getppid()}/cmdline")):
+        raise OptionError(
+            "srun has started `hpc-dl supervise`, which must run once for the whole job; write "
+            "`exec hpc-dl supervise srun ...` instead"
+        )
+    if shutil.which("scontrol") is None:
+        raise MissingComponentError(
+            "scontrol is not on PATH, so the job could not requeue itself; load Slurm's module "
+            "again after `module purge`, and run `hpc-dl supervise` outside any container"
+        )
+    script = try_call("scontrol", "write", "batch_script", number, "-") or ""
+    if environ.get("SLURM_ARRAY_JOB_ID"):
+        number = f"{environ['SLURM_ARRAY_JOB_ID']}_{environ['SLURM_ARRAY_TASK_ID']}"
+    shown = try_call("scontrol", "--oneliner", "show", "job", number) or ""
+    fields = jobs.parse_fields(shown)
+    if fields.get("BatchFlag") == "0":
+        raise OptionError(elsewhere)
+    state = jobs.parse(shown) if fields else jobs.SlurmJob(number, "RUNNING")
+    own_pid = str(os.getpid())
+    return BatchJob(
+        number=number,
+        start=start,
+        began=time.time() - state.ran,
+        limit=state.limit,
+        may_requeue=fields.get("Requeue") != "0",
+        excluded=fields.get("ExcNodeList", "").replace("(null)", ""),
+        warning=find_warning(script, environ),
+        receives_signals=environ.get("SLURM_TASK_PID", own_pid) == own_pid,
+    )
+
+
+def find_warning(script: str, environ: Mapping[str, str]) -> WarningSignal | None:
+    """Return the ``--signal`` of a batch script. Slurm does not report it for a job."""
+    text = ""
+    for line in script.splitlines():
+        if line.strip() and not line.lstrip().startswith("#"):
+            break  # sbatch reads no further than the first command.
+        if found := re.match(r"""#SBATCH[^#]*\s--signal[=\s]+["']?([\w:@]+)""", line):
+            text = found[1]
+    text = environ.get("SBATCH_SIGNAL") or text
+    parsed = _SIGNAL.fullmatch(text.upper())
+    if parsed is None:
+        return None
+    flags, name, seconds = parsed.groups("")
+    return WarningSignal(text, name, int(seconds or _DEFAULT_SECONDS), "B" in flags)
+
+
+def check_job(job: BatchJob) -> list[str]:
+    """Return a warning for each mistake in the batch script that the job can run with.
+
+    Raises:
+        OptionError: The job's warning would kill the supervisor.
+    """
+    problems = []
+    if not job.may_requeue:
+        problems.append(
+            "Slurm does not allow this job to be requeued, so it ends at its time limit, a "
+            "preemption or a node failure. Add `#SBATCH --requeue`; if the cluster forbids that, "
+            "queue the script several times with `sbatch --dependency=singleton`"
+        )
+    if not job.receives_signals:
+        problems.append(
+            "Slurm sends its warning to the shell of the batch script, which does not pass it on "
+            "and may die of it; write `exec hpc-dl supervise ...`, without a pipe"
+        )
+    warning = job.warning
+    if warning is None:
+        if math.isfinite(job.limit):
+            problems.append(
+                "the batch script has no --signal. Unless you have passed one to sbatch, only a "
+                f"Checkpointer saves before the time limit, by the clock; add `{_RECOMMENDED}`"
+            )
+        return problems
+
+    is_handled = warning.is_signal(signal.SIGUSR1) or warning.is_signal(signal.SIGTERM)
+    if not warning.is_for_batch_script:
+        problems.append(
+            f"--signal={warning.text} has no `B:`, so it may also kill mpirun's daemons and the "
+            f"script's child processes; write `{_RECOMMENDED}`"
+        )
+    elif job.receives_signals and not is_handled:
+        raise OptionError(f"--signal={warning.text} would kill this job; write `{_RECOMMENDED}`")
+    if job.is_warned_too_early:
+        half = jobs.duration(job.limit / 2)
+        if warning.is_for_batch_script and warning.is_signal(signal.SIGUSR1):
+            result = f"the job trains for {half} before it acts on the signal"
+        else:
+            result = f"the job is not requeued if it stops within {half}"
+        problems.append(
+            f"the batch script's --signal={warning.text} leaves little or no time to train within "
+            f"the limit of {jobs.duration(job.limit)}, so {result}. Raise --time, or lower the "
+            "seconds after the @"
+        )
+    return problems

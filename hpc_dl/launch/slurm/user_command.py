@@ -1,0 +1,92 @@
+"""Turn the command of ``hpc-dl supervise`` into one that runs each rank in the worker module."""
+
+import os
+import re
+import sys
+from collections.abc import Sequence
+
+from hpc_dl.launch.driver.allocation import require_allocation
+
+WORKER = "hpc_dl.launch.worker"
+_PYTHON = re.compile(r"python(3(\.\d+t?)?)?")
+#: Python's options without a value or with an attached one, and those that take the next word.
+_OPTION = re.compile(r"-[bBdEiIOPqRsSuvx]+|-[WX].+")
+_OPTIONS_WITH_VALUE = ("-W", "-X")
+#: Modules that start the ranks as their children, and are no rank themselves.
+_LAUNCHERS = (
+    "accelerate.commands.",
+    "deepspeed.launcher.",
+    "hpc_dl.cli",
+    "torch.distributed.launch",
+    "torch.distributed.run",
+)
+
+
+def is_python(word: str) -> bool:
+    """Return whether a word of a command names a Python interpreter."""
+    return _PYTHON.fullmatch(os.path.basename(word)) is not None
+
+
+def with_launcher(command: Sequence[str], environ: dict[str, str]) -> list[str]:
+    """Start a bare script or module as ``launch --allocation`` does, and adapt ``environ``."""
+    if command[0] != "-m" and not command[0].endswith(".py"):
+        return list(command)
+    allocation = require_allocation(None, environ)
+    launcher = allocation.command(allocation.place(None, None, None), environ)
+    # Only `hpc-dl launch` reads the labels.
+    return [*(word for word in launcher if word != "--label"), sys.executable, *command]
+
+
+def with_worker(command: Sequence[str]) -> list[str] | None:
+    """Insert the worker after the first Python in a command that runs a script or module.
+
+    Returns:
+        The new command, or None if another program, such as torchrun, starts the ranks' Python.
+
+    >>> with_worker(["srun", "python", "-u", "train.py"])
+    ['srun', 'python', '-u', '-m', 'hpc_dl.launch.worker', 'train.py']
+    """
+    for position, word in enumerate(command):
+        if not is_python(word):
+            continue
+        end = _skip_options(command, position + 1)
+        match command[end:]:
+            case ["-m", module, *_] if module == WORKER:
+                return list(command)
+            case ["-m", module, *_] if module.startswith(_LAUNCHERS):
+                return None
+            case [first, *_] if first == "-m" or first.endswith(".py"):
+                return [*command[:end], "-m", WORKER, *command[end:]]
+    return None
+
+
+def _skip_options(command: Sequence[str], position: int) -> int:
+    """Return the position after the interpreter's options that begin at ``position``."""
+    while position < len(command):
+        if command[position] in _OPTIONS_WITH_VALUE:
+            position += 2
+        elif _OPTION.fullmatch(command[position]):
+            position += 1
+        else:
+            break
+    return position
+
+
+def set_defaults(command: Sequence[str], environ: dict[str, str]) -> None:
+    """Set the defaults that ``submit`` gives its launcher. The command's options override them."""
+    environ.setdefault("PYTHONUNBUFFERED", "1")
+    # After `sbatch --export=NONE`, the ranks would not get the supervisor's variables.
+    environ["SLURM_EXPORT_ENV"] = "ALL"
+    # Ranks would wait forever for one that has died. A site's WaitTime would do the opposite, and
+    # kill a rank 0 that still exports its model.
+    environ.setdefault("SLURM_KILL_BAD_EXIT", "1")
+    environ.setdefault("SLURM_WAIT", "0")
+    cores = environ.get("SLURM_CPUS_PER_TASK")
+    if not cores:
+        return
+    if WORKER in command:  # The ranks of torchrun share the cores of one task.
+        environ.setdefault("OMP_NUM_THREADS", cores)
+    # Some versions of srun do not inherit the option. The srun with which mpirun starts its daemons
+    # must not get it, because all ranks of a node would then share those cores.
+    if os.path.basename(command[0]) == "srun":
+        environ.setdefault("SRUN_CPUS_PER_TASK", cores)

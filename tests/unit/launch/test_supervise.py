@@ -1,0 +1,116 @@
+"""The parts of ``hpc-dl supervise`` that need no Slurm. tests/cluster runs it on a real one."""
+
+import shlex
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from hpc_dl.cli import main
+from hpc_dl.errors import OptionError
+from hpc_dl.launch.restarts.ending import FAILED, HANG, SIGNAL, STOPPED, Ending
+from hpc_dl.launch.restarts.policy import END, RESTART, Restarts, decide
+from hpc_dl.launch.slurm import record
+from hpc_dl.launch.slurm.batch_job import BatchJob, check_job, find_warning
+from hpc_dl.launch.slurm.user_command import WORKER, set_defaults, with_worker
+
+ROOT = Path(__file__).parents[3]
+
+
+def job_with(script, minutes=240):
+    return BatchJob("1", 0, 0.0, 60 * minutes, True, "", find_warning(script, {}), True)
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "srun python HERE train.py --interpreter python other.py",
+        "srun -J python -n 4 /opt/env/bin/python3.12 -u -X faulthandler -Werror HERE 'a b.py'",
+        "mpirun -np 8 ./select_gpu python3 HERE -m package.train",
+        "srun conda run -n python3 python HERE train.py",
+        "srun apptainer exec --nv python.sif python HERE train.py",
+    ],
+)
+def test_the_worker_is_inserted_once_before_the_script(command):
+    expected = shlex.split(command.replace("HERE", f"-m {WORKER}"))
+    assert with_worker(shlex.split(command.replace("HERE", ""))) == expected
+    assert with_worker(expected) == expected
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "srun torchrun train.py",
+        "srun python -u -m torch.distributed.run train.py",
+        "srun python /env/bin/torchrun train.py",
+        "srun bash -c 'python train.py'",
+        "srun python -c pass",
+        "srun python -X",
+    ],
+)
+def test_a_program_that_is_not_a_rank_gets_no_worker(command):
+    assert with_worker(shlex.split(command)) is None
+
+
+@pytest.mark.parametrize("launcher", ["srun", "mpirun"])
+def test_defaults_yield_to_the_user_and_do_not_confine_the_daemons_of_mpirun(launcher):
+    environ = {"SLURM_CPUS_PER_TASK": "8", "OMP_NUM_THREADS": "2"}
+    set_defaults([launcher, "python", "-m", WORKER, "train.py"], environ)
+    assert environ["OMP_NUM_THREADS"] == "2"
+    assert ("SRUN_CPUS_PER_TASK" in environ) == (launcher == "srun")
+
+
+@pytest.mark.parametrize(
+    ("script", "minutes", "problem"),
+    [
+        ("#SBATCH --signal=B:USR1@300", 240, ""),
+        ("#SBATCH -t 4 --signal 'B:SIGUSR1@300'  # it's --signal=2", 240, ""),
+        ("#SBATCH --signal=USR2\n\n# more\n#SBATCH\t--signal=RB:10", 240, ""),
+        ("#SBATCH --signal=B:TERM@2400", 60, ""),
+        ("##SBATCH --signal=B:USR1@300", 240, "has no --signal"),
+        ("module load x\n#SBATCH --signal=B:USR1@300", 240, "has no --signal"),
+        ("#SBATCH --signal=SIGUSR1@90", 240, "has no `B:`"),
+        ("#SBATCH --signal=B:USR1@300", 5, "trains for 2 min"),
+        ("#SBATCH --signal=B:TERM@300", 5, "is not requeued"),
+    ],
+)
+def test_the_signal_is_checked(script, minutes, problem):
+    found = check_job(job_with(script, minutes))
+    assert len(found) == bool(problem)
+    assert problem in "".join(found)
+
+
+def test_a_signal_that_would_kill_the_supervisor_is_refused():
+    with pytest.raises(OptionError, match="B:USR2@60 would kill"):
+        check_job(job_with("#SBATCH --signal=B:USR2@60"))
+
+
+def test_a_job_that_may_not_be_requeued_still_restarts_in_its_allocation():
+    (problem,) = check_job(replace(job_with("#SBATCH --signal=B:USR1"), may_requeue=False))
+    assert "--requeue" in problem
+    restarts = Restarts(may_requeue=False)
+    assert decide(Ending(STOPPED, 75, "saved", SIGNAL), restarts).action == END
+    assert decide(Ending(FAILED, 70, "hung", HANG), restarts).action == RESTART
+
+
+@pytest.mark.parametrize(
+    ("arguments", "advice"),
+    [
+        ("supervise srun -n 2 python train.py", "belongs in a batch script"),
+        ("supervise NCCL_DEBUG=INFO srun python train.py", "export the variable"),
+        ("resume .", "HPC_DL_RUN_DIR=. sbatch"),
+    ],
+)
+def test_misuse_is_explained(arguments, advice, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv("SLURM_JOB_ID", raising=False)
+    record.Record(("1",), ("train.py",), "", record.OWN_SCRIPT, {}).write(tmp_path)
+    done = CliRunner().invoke(main, arguments.split())
+    assert done.exit_code == 2
+    assert advice in done.output
+
+
+@pytest.mark.parametrize("name", ["minimal", "srun"])
+def test_the_guide_shows_the_shipped_script(name):
+    assert (ROOT / f"slurm/{name}.sbatch").read_text() in (ROOT / "docs/sbatch.md").read_text()
