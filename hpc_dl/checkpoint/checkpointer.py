@@ -4,6 +4,7 @@ This file holds the public interface and the order of events. Each job has a fil
 
 * `SaveSession` keeps the directory open with the current ranks, and saves.
 * `StatusExchange` lets the ranks agree on what to do after a step.
+* `Accumulation` tells whether a save has to wait for the next update.
 * `DivergenceHandler` stops or rolls back a run that has diverged.
 * `StateLoader` loads a checkpoint, or the state that a new rank receives.
 * `OmissionChecks` warns of what the script forgets to track, resume or save.
@@ -20,7 +21,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, NoReturn, Self, SupportsFloat, TypeVar
 
-from hpc_dl.checkpoint.coordination import job_group
+from hpc_dl.checkpoint.accumulation import Accumulation
+from hpc_dl.checkpoint.coordination import all_maxima, job_group
 from hpc_dl.checkpoint.directory import CheckpointDirectory
 from hpc_dl.checkpoint.divergence import (
     MAX_ROLLBACKS,
@@ -83,8 +85,8 @@ class Checkpointer:
     >>> checkpoint.track(model=model, optimizer=optimizer)  # doctest: +SKIP
     >>> for step in range(checkpoint.restore() or 0, steps):  # doctest: +SKIP
     ...     train_a_step()
-    ...     checkpoint.step(step + 1)
-    >>> checkpoint.save(steps)  # doctest: +SKIP
+    ...     checkpoint.step()
+    >>> checkpoint.save()  # doctest: +SKIP
     >>> checkpoint.close()  # doctest: +SKIP
     """
 
@@ -182,12 +184,13 @@ class Checkpointer:
         self._session = session = SaveSession(
             folder, group, membership, tracked, monitor, rollbacks, interval, retention, async_save
         )
-        self._exchange = StatusExchange(session, monitor)
+        self._accumulation = Accumulation(tracked, monitor.count_gradients)
+        self._exchange = StatusExchange(session, monitor, self._accumulation)
         self._shutdown = Shutdown(session, monitor, unsaved)
         self._on_divergence = DivergenceHandler(
             session, self._shutdown, tracked, monitor, rollbacks, unsaved
         )
-        self._omissions = OmissionChecks(tracked, group, folder.settings)
+        self._omissions = OmissionChecks(tracked, group, folder.settings, self._accumulation)
         self._never_saves = every_steps == sys.maxsize  # It only passes the state to new ranks.
         self._loader = StateLoader(session, tracked, monitor, self._on_divergence, self._omissions)
         self._completed = 0
@@ -241,6 +244,7 @@ class Checkpointer:
         session = self._session
         self._tracked.add(things)
         self._omissions.after_track()
+        self._accumulation.reset()
         session.directory.models.update(describe_models(things))
         for name, part in self._tracked.modules().items():
             session.directory.parameters[name] = describe_parameters(part)
@@ -320,10 +324,11 @@ class Checkpointer:
     ) -> None:
         """Report a completed training step. Every rank must call this after each step.
 
-        About once per second, the ranks agree on whether to save or stop. If a ``ShardedSampler``
-        is tracked and the loop runs over its ``count``, the decision after an epoch's last step is
-        deferred until the next epoch starts, so that the checkpoint includes what the script does
-        between epochs.
+        About once per second, the ranks agree on whether to save or stop. In a loop over a tracked
+        ``hvd.DataLoader``, or over ``count`` of a tracked ``ShardedSampler``, the decision after an
+        epoch's last step is deferred until the next epoch starts, so that the checkpoint includes
+        what the script does between epochs. While a tracked torch optimizer accumulates gradients,
+        a save or a stop waits for its update.
 
         Under a strategy such as local SGD, the ranks agree in the background, so that none waits
         for another within a round. They then notice a stop within about four seconds or two steps.
@@ -349,6 +354,7 @@ class Checkpointer:
         self._completed = self._completed + 1 if step is None else step
         for loader in self._tracked.loaders():
             loader._before_step()
+        self._accumulation.end_step()
         with clock.saving():
             self._end_step(self._completed, synchronised or meeting, loss)
 
@@ -409,11 +415,20 @@ class Checkpointer:
             writer.last_complete = None
         if scheduler.end_step(step, writer.busy, synchronised):
             self._exchange.run(step, synchronised, self.holds_saves, self._act)
-        if self._rehearsal is not None and self._rehearsal.save_is_due:
+        if (
+            self._rehearsal is not None
+            and self._rehearsal.save_is_due
+            and not self._any_accumulates()
+        ):
             self.save(step)
         if not self.keeps_ranks:
             self._change_ranks_if_due(step)
         scheduler.begin_step()
+
+    def _any_accumulates(self, continues: bool = True) -> bool:
+        """Return whether any rank ``continues`` with gradients that await an update. Collective."""
+        own = continues and self._accumulation.is_under_way()
+        return bool(all_maxima(self._session.group, "accumulation", [own])[0])
 
     def _act(self, agreed: RankStatus, is_due: bool, synchronised: bool) -> None:
         """Stop, roll back or save, as the ranks have just agreed."""
@@ -442,6 +457,7 @@ class Checkpointer:
     def _stop(self, step: int, reason: Reason, save_again: bool) -> NoReturn:
         """Save and exit, unless the last steps turn out to have diverged."""
         self.check(step)
+        self._omissions.before_save()
         self._shutdown.save_and_exit(step, reason, save_again)
 
     # --- saving ---------------------------------------------------------------------------
@@ -453,13 +469,23 @@ class Checkpointer:
 
         Args:
             step: The number of completed steps. By default, it is the last step that was reported,
-                saved or restored.
+                saved or restored. Without it, a save between accumulated backward passes waits for
+                the update if a tracked loader has more batches. Any other gets a warning.
 
         Raises:
             CheckpointError: This save or the previous one failed. Raised on every rank.
         """
+        for loader in self._tracked.loaders():
+            loader._before_save()
         if step is None:
             step = self._completed
+            # Ranks with uneven batches may not agree on whether the loop continues.
+            ends = [getattr(x, "at_epoch_end", None) for x in self._tracked.objects()]
+            if self._any_accumulates(continues=False in ends):
+                self._exchange.postpone(step, requests_save=True)
+                return
+        self._exchange.end_waiting()
+        self._omissions.before_save()
         self._completed = step
         session = self._session
         session.directory.check_writable()
@@ -532,6 +558,8 @@ class Checkpointer:
             log.warning("%s", error)
         on_divergence.restore_unsaved()
         done = self._loader.load_checkpoint(step)
+        self._accumulation.reset()
+        self._exchange.end_waiting()
         if done is not None:
             self._completed = done
         if not self.policy.rolls_back:
@@ -724,6 +752,8 @@ class Checkpointer:
         try:
             self.keeps_ranks = True  # A rank admitted now would have nothing to do.
             self._step_deferred()
+            if self._exchange.waiting_since is not None:  # No update will follow.
+                self.save(self._completed)
             if self._session.membership.have_opened:
                 self._session.scheduler.collect()  # It may hold an error that others have raised.
             self.wait()
@@ -732,6 +762,7 @@ class Checkpointer:
                 self._omissions.at_end(self._session.last_step, self._session.writer.last_complete)
             self._shutdown.close_communicator()
         finally:
+            self._accumulation.close()
             self._shutdown.leave(None)
         if self.unfinished:
             raise CheckpointError(self.unfinished)
@@ -752,5 +783,6 @@ class Checkpointer:
             try:
                 self.check_error(error)
             finally:
+                self._accumulation.close()
                 if not self._shutdown.is_closed:
                     self._shutdown.leave(error)

@@ -6,9 +6,11 @@ The checks run at a restore, after the first step, at saves and at the end. None
 import math
 import sys
 import weakref
+from collections import Counter
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from hpc_dl.checkpoint.accumulation import Accumulation
 from hpc_dl.checkpoint.tracked import TrackedObjects
 from hpc_dl.checkpoint.untracked import has_scheduler, untracked_optimizers, untracked_schedulers
 from hpc_dl.core.omissions import warn_of_omission
@@ -19,6 +21,8 @@ from hpc_dl.world import Group
 
 #: Options that choose an optimizer's kernels, and often follow the device.
 _KERNEL_OPTIONS = ("foreach", "fused", "capturable", "differentiable")
+#: The entries of a scheduler's state that follow from its steps, or from the optimizer's rates.
+_SCHEDULER_PROGRESS = ("last_epoch", "_step_count", "_last_lr", "base_lrs")
 #: The numeric options of each parameter group.
 Groups = list[dict[str, Any]]
 
@@ -31,15 +35,23 @@ class OmissionChecks:
         group: The ranks of the job.
         settings: Receives the script's settings, which the manifests record. The saved state cannot
             tell an edited learning rate from one that a schedule has changed.
+        accumulation: Tells whether a save would lose gradients.
     """
 
-    def __init__(self, tracked: TrackedObjects, group: Group, settings: dict[str, Any]):
+    def __init__(
+        self,
+        tracked: TrackedObjects,
+        group: Group,
+        settings: dict[str, Any],
+        accumulation: Accumulation,
+    ):
         # A reference cycle would keep the model on its GPU until the garbage collector runs.
         self._tracked: TrackedObjects = weakref.proxy(tracked)
+        self._accumulation: Accumulation = weakref.proxy(accumulation)
         tracked.check_state = self.check_state
         self._group, self._settings = group, settings
         # Values are replaced and never modified, because a background save may be reading them.
-        settings.update(optimizers={}, batches={}, rates={})
+        settings.update(optimizers={}, batches={}, rates={}, schedulers={})
         observed.optimizers.clear()  # Those of an earlier stage matter only if they step again.
         self.awaits_step = True
         """Whether no step has followed the start or the last restore."""
@@ -51,6 +63,7 @@ class OmissionChecks:
         self._restored_step = 0
         self._saved_settings: Mapping[str, Any] = {}
         self._restored_options: dict[str, Groups] = {}
+        self._restored_schedules: dict[str, dict[str, str]] = {}
         self._restored_rates: dict[str, float] = {}
 
     def _warn(self, kind: str, message: str) -> None:
@@ -59,6 +72,7 @@ class OmissionChecks:
     def after_track(self) -> None:
         """Record the options that the script has given to newly tracked optimizers."""
         self._settings["optimizers"] = self._describe_optimizers() | self._settings["optimizers"]
+        self._settings["schedulers"] = self._describe_schedulers() | self._settings["schedulers"]
 
     def before_restore(self) -> None:
         """Record how the script has set up its optimizers."""
@@ -66,6 +80,7 @@ class OmissionChecks:
             self._resumes = True
             self._settings["rates"] = self._keras_rates()
             self._settings["optimizers"] = self._describe_optimizers()
+            self._settings["schedulers"] = self._describe_schedulers()
             # A scheduler that is created later may be given the step, as `last_epoch`.
             self._scheduled = [k for k, x in self._tracked.optimizers().items() if has_scheduler(x)]
 
@@ -73,6 +88,14 @@ class OmissionChecks:
         return {
             name: {"class": type(optimizer).__name__, "groups": _options_of(optimizer)}
             for name, optimizer in self._tracked.optimizers().items()
+        }
+
+    def _describe_schedulers(self) -> dict[str, dict[str, str]]:
+        kind = getattr(sys.modules.get("torch.optim.lr_scheduler"), "LRScheduler", ())
+        return {
+            name: dict(_constants_of(thing.state_dict()))
+            for name, thing in self._tracked.by_path().items()
+            if isinstance(thing, kind)
         }
 
     def _keras_rates(self) -> dict[str, float]:
@@ -87,6 +110,7 @@ class OmissionChecks:
         for name, optimizer in self._tracked.optimizers().items():
             self._restored_options[name] = _options_of(optimizer)
         self._restored_rates = self._keras_rates()
+        self._restored_schedules = self._describe_schedulers()
         # Now, because the first step may fail on the other optimizer's state.
         for name, old, new in self._in_both_runs("optimizers"):
             keys = [[set(group) for group in x["groups"]] for x in (old, new)]
@@ -126,6 +150,7 @@ class OmissionChecks:
                     "Pass remainder='drop' or 'pad' to the ShardedSampler",
                 )
         self._check_options()
+        self._check_schedulers()
         self._check_keras_rates()
         self._check_batches()
 
@@ -153,6 +178,24 @@ class OmissionChecks:
                     f"the checkpoint's values. Set the new ones{scheduler} after restore(), with "
                     "`for group in optimizer.param_groups: group[option] = value`, or start a new "
                     "run in another directory",
+                )
+
+    def _check_schedulers(self) -> None:
+        used = self._describe_schedulers()
+        for name, old, new in self._in_both_runs("schedulers"):
+            loaded = self._restored_schedules.get(name, {})
+            now = used.get(name, {})
+            edits = [
+                f"{key} from {old[key]} to {value}"
+                for key, value in new.items()
+                if key in old and old[key] == loaded.get(key) == now.get(key) != value
+            ]
+            if edits:
+                self._warn(
+                    "overridden",
+                    f"the script has changed {shortened(edits)}, but {name!r} continues the "
+                    "checkpoint's schedule. Start a new run in another directory. A run that is to "
+                    "be extended can use a LambdaLR, whose function always comes from the script",
                 )
 
     def _check_keras_rates(self) -> None:
@@ -211,6 +254,15 @@ class OmissionChecks:
             *untracked_schedulers(self._tracked, state, self._scheduled),
         ):
             self._warn("untracked", message)
+        for name, optimizer in self._tracked.optimizers().items():
+            initial = self._settings["optimizers"].get(name, {}).get("groups")
+            if self._resumes and initial and len(optimizer.param_groups) > len(initial):
+                self._warn(
+                    "groups",
+                    f"add_param_group() has extended {name!r} since restore(), so a restart cannot "
+                    "load this checkpoint. Create all groups before restore(), and freeze those "
+                    "that begin later with requires_grad_(epoch >= first_epoch) in every epoch",
+                )
         used = [use for x, use in live_samplers() if use.counted > self._counted.get(x, 0)]
         # Beside a sampler that is saved, another one may be for validation.
         is_saved = any(use.is_managed for use in used)
@@ -220,6 +272,16 @@ class OmissionChecks:
                 "the ShardedSampler of the training loop is not tracked, so a resumed run repeats "
                 "its batches. Add checkpoint.track(sampler=sampler) before restore(), or "
                 "checkpoint.track(loader=loader) for an hvd.DataLoader",
+            )
+
+    def before_save(self) -> None:
+        """Check that a save which cannot wait loses no gradients."""
+        if self._group.comm.rank == 0 and self._accumulation.is_under_way():
+            self._warn(
+                "accumulation",
+                "this checkpoint lacks the gradients that were accumulated since the last update, "
+                "so a run that resumes from it loses those batches. Call optimizer.step() before "
+                "checkpoint.save(), and after the last batch",
             )
 
     def at_end(self, step: int, saved: int | None) -> None:
@@ -243,6 +305,23 @@ def _options_of(optimizer: Any) -> Groups:
         }
         for group in getattr(optimizer, "param_groups", ())
     ]
+
+
+def _constants_of(state: object, path: str = "") -> Iterator[tuple[str, str]]:
+    """Yield the numbers and strings in a scheduler's state, and in those of its inner ones."""
+    if isinstance(state, Counter):  # MultiStepLR's milestones
+        state = sorted(state.elements())
+    if isinstance(state, dict):
+        for key, value in state.items():
+            if key not in _SCHEDULER_PROGRESS:
+                yield from _constants_of(value, f"{path}.{key}".lstrip("."))
+    elif isinstance(state, list | tuple):
+        if all(isinstance(x, int | float) for x in state):
+            yield path, f"[{shortened([str(x) for x in state])}]"
+        else:
+            yield from _constants_of(dict(enumerate(state)), path)
+    elif isinstance(state, int | float | str):
+        yield path, str(state)
 
 
 def _is_numeric(value: object) -> bool:

@@ -256,6 +256,10 @@ class SaveScheduler:
         self._next_exchange = min(step + wait, self._interval.next_multiple(step) or step + wait)
         return due
 
+    def postpone(self, step: int) -> None:
+        """Exchange again after the step that follows ``step``. A save that is due remains so."""
+        self._next_exchange = step + 1
+
     def is_due(self, agreed: "RankStatus") -> bool:
         """Return whether the interval between two saves has passed."""
         step, previous = agreed.step, self._exchanged_step
@@ -338,6 +342,8 @@ class RankStatus(NamedTuple):
     """Whether a save was requested, because a node is near its memory limit."""
     is_local: bool = False
     """Whether a strategy takes the steps, so that the next exchange runs in the background."""
+    is_accumulating: bool = False
+    """Whether gradients await an update, so that a checkpoint would lose them."""
 
     def agree(self, group: Group) -> "RankStatus":
         """Combine the status of all ranks. Collective: every rank must call it after the same step.
@@ -348,10 +354,11 @@ class RankStatus(NamedTuple):
         if group.comm.size == 1:
             return self
         row: list[Any] = [*self[:5], *self.measured, self.health, self.save, self.is_local]
+        row.append(self.is_accumulating)
         # The maximum of a negated number gives its minimum.
         extremes = all_maxima(group, "step", [*row, -self.step, -self.exchange_seconds])
-        last, reason, failed, elapsed, _, *measured, health, save, is_local = extremes[:-2]
-        first, shortest = extremes[-2:]
+        last, reason, failed, elapsed, _, *measured, health, save, is_local = extremes[:-3]
+        is_accumulating, first, shortest = extremes[-3:]
         if -first != last:
             steps = group.run(
                 CallSignature("checkpoint", "steps"),
@@ -372,6 +379,7 @@ class RankStatus(NamedTuple):
             int(health),
             bool(save),
             bool(is_local),
+            bool(is_accumulating),
         )
 
     def confirm_deadline(self, watcher: StopWatcher, group: Group) -> "RankStatus":

@@ -3,11 +3,15 @@
 import time
 from collections.abc import Callable
 
+from hpc_dl.checkpoint.accumulation import Accumulation
 from hpc_dl.checkpoint.divergence import DivergenceMonitor
 from hpc_dl.checkpoint.save_scheduler import RankStatus
 from hpc_dl.checkpoint.save_session import SaveSession
 from hpc_dl.comm.protocol import FaultTolerant
 from hpc_dl.world import current, is_initialized
+
+#: A save or a stop waits this many steps for an update, in case the script never makes one.
+_LONGEST_ACCUMULATION = 1024
 
 
 class StatusExchange:
@@ -16,12 +20,31 @@ class StatusExchange:
     Args:
         session: Provides the schedule, the state of the last save, and the stop signals.
         monitor: Provides the health of this rank's parameters.
+        accumulation: Tells whether a save has to wait for an update.
     """
 
-    def __init__(self, session: SaveSession, monitor: DivergenceMonitor):
+    def __init__(
+        self, session: SaveSession, monitor: DivergenceMonitor, accumulation: Accumulation
+    ):
+        self._accumulation = accumulation
+        self._is_save_requested = False
+        self.waiting_since: int | None = None
+        """The step since which a save or a stop waits for an update. Equal on all ranks."""
         self._session, self._monitor = session, monitor
         self._strategy_steps = _strategy_steps()
         """The world's count of steps under a strategy, as of the last exchange."""
+
+    def postpone(self, step: int, requests_save: bool) -> None:
+        """Decide after the next step. Every rank must call this after the same step."""
+        self._is_save_requested |= requests_save
+        if self.waiting_since is None:
+            self.waiting_since = step
+        self._session.scheduler.postpone(step)
+
+    def end_waiting(self) -> None:
+        """Forget a postponed save, because a checkpoint is being saved or restored."""
+        self._is_save_requested = False
+        self.waiting_since = None
 
     def run(
         self,
@@ -49,6 +72,7 @@ class StatusExchange:
         if (
             earlier is not None
             and not synchronised
+            and self.waiting_since is None
             and self._is_uneventful(earlier[0], holds_saves)
         ):
             agreed = earlier[0]
@@ -58,7 +82,17 @@ class StatusExchange:
             start, status = time.monotonic(), self._status(synchronised, is_local)
             if earlier is not None and earlier[0].save:  # That exchange has taken the request.
                 status = status._replace(save=True)
-            agreed = status.agree(group)
+            waited = 0 if self.waiting_since is None else step - self.waiting_since
+            may_wait = not synchronised and waited < _LONGEST_ACCUMULATION
+            agreed = status._replace(
+                save=status.save or self._is_save_requested,
+                is_accumulating=may_wait and self._accumulation.is_under_way(),
+            ).agree(group)
+            is_due = scheduler.is_due(agreed) and not holds_saves
+            if agreed.is_accumulating and (is_due or agreed.reason or agreed.save):
+                self.postpone(step, agreed.save)
+                return
+            self.end_waiting()
             act(agreed, scheduler.schedule(agreed, time.monotonic() - start), synchronised)
         if agreed.is_local:
             scheduler.exchange_in_background(self._status(synchronised, is_local), group)
@@ -69,6 +103,7 @@ class StatusExchange:
         watcher = self._session.watcher
         # What the next exchange in the background finds is read only at the one after it.
         next_check = 0.0 if synchronised else scheduler.longest_gap * (2 if is_local else 1)
+        next_check += self._accumulation.longest_seconds
         reason = watcher.reason_to_stop(writer.save_seconds, next_check) or 0
         status = scheduler.status(
             reason, writer.failed, writer.stall_seconds, writer.write_seconds, self._monitor.health

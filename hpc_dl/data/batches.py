@@ -77,6 +77,20 @@ def prefetched(
                 future.cancel()
 
 
+def find_loader(wrapper: object, is_own: Callable[[object], bool]) -> Any:
+    """Return the torch loader that a wrapper such as ``tqdm`` holds, or else the wrapper itself.
+
+    Args:
+        wrapper: Any iterable.
+        is_own: Recognizes the ``sampler`` or ``batch_sampler`` of the loader.
+    """
+    kind = getattr(sys.modules.get("torch.utils.data"), "DataLoader", ())
+    for inner in getattr(wrapper, "__dict__", {}).values():
+        if isinstance(inner, kind) and (is_own(inner.sampler) or is_own(inner.batch_sampler)):
+            return inner
+    return wrapper
+
+
 def keep_order(loader: Iterable[T], warn: bool) -> Iterable[T]:
     """Disable out-of-order loading in a ``DataLoader`` or ``tf.data.Dataset``.
 

@@ -500,7 +500,9 @@ class Optimizer(LibraryPart):
             raise CheckpointError(
                 f"{self.name}: the checkpoint has groups of {[len(group) for group in saved]} "
                 f"parameters, but this optimizer has {[len(group) for group in own]}; use the "
-                "same parameter groups as in the run that saved it"
+                "same parameter groups as in the run that saved it. If that run called "
+                "add_param_group(), create all groups before restore(), and freeze those that "
+                "begin later with requires_grad_(epoch >= first_epoch) in every epoch"
             )
         for number, (there, here) in enumerate(zip(saved, own, strict=True)):
             for index, (old, new) in enumerate(zip(there, here, strict=True)):

@@ -1,7 +1,7 @@
 """`ShardedSampler`: a distributed sampler that resumes mid-epoch, on any world size."""
 
 import logging
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import accumulate, islice
@@ -15,7 +15,7 @@ from hpc_dl.core.omissions import warn_of_omission
 from hpc_dl.core.samplers import SamplerUse, register_sampler
 from hpc_dl.core.skip_list import CountedBatch, SkipList, Span
 from hpc_dl.core.step_clock import timed
-from hpc_dl.data.batches import generator_reset, keep_order
+from hpc_dl.data.batches import find_loader, generator_reset, keep_order
 from hpc_dl.data.images import Indices
 from hpc_dl.data.sampling.batch_split import Balance, Division, parse_balance
 from hpc_dl.data.sampling.blocks import BlockOrder, Blocks
@@ -465,7 +465,7 @@ class ShardedSampler:
 
     # --- counting steps -------------------------------------------------------------------
 
-    def count(self, loader: Iterable[T]) -> Iterator[T]:
+    def count(self, loader: Iterable[T]) -> "CountedBatches[T]":
         """Yield the remaining batches of the epoch, counting each one as a completed step.
 
         Inside the loop, ``state_dict()`` already includes the current batch, so save after the
@@ -477,10 +477,23 @@ class ShardedSampler:
         Args:
             loader: A loader that uses this sampler. It may prefetch any number of batches.
 
+        Returns:
+            A generator whose ``len`` is that of a whole epoch, as a loader's is. With ``budget``,
+            it has none.
+
         Raises:
             OptionError: The loader's batches differ from the sampler's, or the position was changed
                 inside the loop.
         """
+        if getattr(loader, "_sampler", None) is self and hasattr(loader, "epochs"):
+            raise OptionError("an hvd.DataLoader counts its own batches; iterate without count()")
+        return CountedBatches(self, self._count(loader, explains=True))
+
+    def _is_own(self, sampler: object) -> bool:
+        return sampler is self or (isinstance(sampler, Batches) and sampler._sampler is self)
+
+    def _count(self, loader: Iterable[T], explains: bool) -> Generator[T, None, None]:
+        """Run the loop of `count`, and first state a restored epoch if it ``explains``."""
         deferred, self._deferred = self._deferred, []
         for call in deferred:
             call()
@@ -508,17 +521,21 @@ class ShardedSampler:
                 "restart mid-epoch; pass a reusable iterable, such as a DataLoader, not an "
                 "iterator"
             )
-        self._explain_restored_epoch()
+        if explains:
+            self._explain_restored_epoch()
         epoch = self.epoch
+        inner = find_loader(loader, self._is_own)
         # Workers that persist draw no random number in later epochs.
-        is_persistent = getattr(loader, "persistent_workers", False)
+        is_persistent = getattr(inner, "persistent_workers", False)
         resumed = self._position.consumed or (epoch > 0 and is_persistent)
         if is_persistent:
-            self._restart_workers_after_rollback(loader)
-        ordered = keep_order(loader, warn=self._division.rank == 0 and not self._looped)
+            self._restart_workers_after_rollback(inner)
+        ordered = keep_order(inner, warn=self._division.rank == 0 and not self._looped)
+        if inner is not loader:  # A torch loader was changed in place.
+            ordered = loader
         self._looped = self._was_read = True  # it may be made of rest() already
         while True:
-            self._before_batches = generator_reset(loader) if resumed else None
+            self._before_batches = generator_reset(inner) if resumed else None
             yield from self._count_batches(ordered)
             if not self._redistributed:
                 break
@@ -533,8 +550,7 @@ class ShardedSampler:
         if self._restored and not self._was_epoch_read and self.epoch and not self._division.rank:
             log.info(
                 "continuing at sampler.epoch == %d. A loop that counts epochs must start there, as "
-                "in `for epoch in range(sampler.epoch, epochs)` or hvd.DataLoader's `for epoch in "
-                "loader.epochs(epochs)`, or each restart trains all again",
+                "in `for epoch in range(sampler.epoch, epochs)`, or each restart trains all again",
                 self.epoch,
             )
 
@@ -969,6 +985,28 @@ def _check_batching(
             f"balance={balance} is not supported with costs, because it measures speeds in "
             "samples per second; omit one"
         )
+
+
+class CountedBatches(Generator[T, None, None]):
+    """The result of `ShardedSampler.count`: a generator with a length, for progress bars."""
+
+    def __init__(self, sampler: ShardedSampler, batches: Generator[T, None, None]):
+        self._sampler = sampler
+        self._batches = batches
+
+    def __len__(self) -> int:
+        if self._sampler._budget is not None:  # list() and tqdm ask, and it can take minutes.
+            raise TypeError("count() has no len() with a budget; use len(sampler.batches)")
+        return len(self._sampler.batches)
+
+    def __bool__(self) -> bool:
+        return True
+
+    def send(self, value: None) -> T:
+        return self._batches.send(value)
+
+    def throw(self, *error: Any) -> T:
+        return self._batches.throw(*error)
 
 
 class Batches:

@@ -28,6 +28,7 @@ class IndexedBatches:
 
     def __init__(self, loader: data.DataLoader[Any], options: Mapping[str, Any]):
         self._is_batched = loader.batch_sampler is not None
+        self._length = _length_of(loader.dataset)
         self._custom: Any = None
         """A sampler whose order is not ours. ``position`` then shards the places in its output."""
         self._custom_yields_batches = False
@@ -141,10 +142,12 @@ class IndexedBatches:
         """Check that all ranks shard the same epoch, and that a resumed run could repeat it."""
         order = self.position._order
         division = self.position._division
-        length = len(loader.dataset) if isinstance(loader.dataset, Sized) else None
-        own = {"len(dataset)": length, **order.identity, "draws": order.length}
+        own = {"len(dataset)": self._length, **order.identity, "draws": order.length}
         own.update(batch_size=self.position.batch_size, drop_last=division.drops_last)
         own.update(remainder=division.remainder)
+        if isinstance(loader.dataset, data.Subset):  # a shard, or a split with the rank's own seed
+            indices = _plain(loader.dataset.indices)
+            own["the hash of the Subset's indices"] = derive_seed(indices).hex()[:16]
         if self._custom is not None:
             name = type(self._custom).__name__
             first, _, again = (derive_seed(self._custom_order(epoch)) for epoch in (0, 1, 0))
@@ -163,7 +166,7 @@ class IndexedBatches:
                         f"{key} is {value} on rank {rank}, but {found[0].get(key)} on rank 0. "
                         "hvd.DataLoader shards the data itself, so give all ranks the whole "
                         "dataset, the same options, and no sampler that shards. To load data that "
-                        "is already this rank's own, pass rank=0, size=1"
+                        "is already this rank's own, pass rank=0, size=1, seed=hvd.rank()"
                     )
         if order.length and not division.shared(order.length):
             raise OptionError(
@@ -196,6 +199,11 @@ class IndexedBatches:
     def read(self, loader: data.DataLoader[Any]) -> Generator[Any, None, None]:
         """Yield and count the remaining batches of the epoch."""
         sampler = self.position
+        if (length := _length_of(loader.dataset)) != self._length:
+            raise OptionError(
+                f"len(dataset) has changed from {self._length} to {length}, but the loader's "
+                "epochs have a fixed length; create a new loader"
+            )
         workers = self._idle
         self._idle = None
         if workers is None:
@@ -207,7 +215,7 @@ class IndexedBatches:
                 persistent_workers=loader.persistent_workers,
             )
         try:
-            yield from sampler.count(workers)
+            yield from sampler._count(workers, explains=False)
         finally:
             if loader.persistent_workers:
                 self._idle = workers
@@ -242,6 +250,10 @@ class _SeededDataset(data.Dataset[Any]):
             if getattr(self.dataset, "__getitems__", None):
                 return self._collate(self.dataset.__getitems__(keys))
             return self._collate([self.dataset[key] for key in keys])
+
+
+def _length_of(dataset: object) -> int | None:
+    return len(dataset) if isinstance(dataset, Sized) else None
 
 
 def _draws_distinct_samples(sampler: data.RandomSampler) -> bool:

@@ -105,6 +105,7 @@ class DataLoader(data.DataLoader[T_co]):
         self._stage_end = 0
         self._deferred: list[Callable[[], object]] = []
         self._is_tracked = False
+        self._restored_epoch = 0
         self._looks = 0
 
     def __len__(self) -> int:
@@ -112,6 +113,11 @@ class DataLoader(data.DataLoader[T_co]):
         if isinstance(self._sampler, ShardedSampler):
             return len(self._sampler.batches)
         return super().__len__()
+
+    def __getstate__(self) -> dict[str, Any]:
+        # Like torch's loader, this one can be copied without its iterators.
+        passes = dict.fromkeys(("_running", "_paused", "_last", "_undo_untrained", "_epoch"))
+        return {**vars(self), **passes, "_deferred": []}
 
     def epochs(self, stop: int) -> Iterator[int]:
         """Yield the epochs that remain of ``range(stop)``, beginning with the restored one.
@@ -285,11 +291,16 @@ class DataLoader(data.DataLoader[T_co]):
         self._epoch = None
         self._stage_end = 0
         self._source.load_state_dict(state)
+        self._restored_epoch = state["epoch"]
 
     def _before_restore(self) -> None:
         self._is_tracked = True
         self._end_passes()
         self._rewind()
+
+    def _before_save(self) -> None:
+        while (own := self._running) is not None and own.is_extra and not own.trains:
+            self._end_pass(own)  # Its position is not that of training.
 
     def _before_step(self) -> None:
         if self._running is None and self._paused is not None:
@@ -299,11 +310,19 @@ class DataLoader(data.DataLoader[T_co]):
                 self._return_to(self._paused[0])
         self._end_paused()
         own = self._running
-        if own is not None and own.is_extra and own.outer is not None and own.yielded <= 1:
+        while own is not None and own.is_extra and own.outer is not None and own.yielded <= 1:
             self._end_pass(own)  # The script has kept the iterator of a look.
             own = self._running
         if own is not None:
             own.trains = True
+            # This is no warning, because a loop that ends after a number of steps is correct.
+            if self._restored_epoch and self._epoch is None and _rank() == 0:
+                log.info(
+                    "the loader continues in epoch %d. A loop that counts epochs must be `for "
+                    "epoch in loader.epochs(epochs)`, or each restart trains all again",
+                    self._restored_epoch,
+                )
+            self._restored_epoch = 0
             if own.is_extra:
                 _warn(
                     "checkpoint.step() was called in a second loop over the loader in one epoch. "

@@ -951,6 +951,11 @@ class GradientSynchronizer:
         """Return whether backward has computed any gradient since the last step."""
         return self.reduction is not None and any(self._step.passes.values())
 
+    def accumulated_passes(self) -> int:
+        """Return the sum of the parameters' passes if the step awaits more, and otherwise 0."""
+        awaits_more = self._step.phase in (Phase.ACCUMULATING, Phase.PASS_REDUCED)
+        return sum(self._step.passes.values()) if awaits_more else 0
+
     def take_step(self, own_step: Callable[[], Any]) -> Any:
         """Run the wrapped optimizer's step; with Adasum, combine the updates of all ranks."""
         if self._guard is None:

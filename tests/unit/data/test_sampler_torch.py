@@ -167,3 +167,22 @@ class Augmented(Dataset[float]):
 
     def __len__(self) -> int:
         return SAMPLES
+
+
+def test_count_has_a_length_and_sees_the_loader_in_a_wrapper():
+    class Progress:
+        def __init__(self, iterable):
+            self.iterable = iterable
+
+        def __iter__(self):
+            return iter(self.iterable)
+
+    sampler = ShardedSampler(12, 0, 2, 2)
+    generator = torch.Generator()
+    loader = DataLoader(range(12), batch_sampler=sampler.batches, generator=generator)  # type: ignore[arg-type,var-annotated]
+    sampler.advance()
+    before = generator.get_state()
+    counted = sampler.count(Progress(loader))
+    assert len(counted) == len(loader) == 3
+    assert len(list(counted)) == 2
+    assert torch.equal(generator.get_state(), before)

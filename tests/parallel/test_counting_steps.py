@@ -1,0 +1,201 @@
+"""A ``Checkpointer`` counts steps, saves only after updates, and names edited schedules."""
+
+import os
+import signal
+
+import pytest
+import torch
+from torch.optim import lr_scheduler
+
+import hpc_dl.torch as hvd
+from hpc_dl.checkpoint import Checkpointer
+from hpc_dl.core import omissions
+from hpc_dl.errors import CheckpointError
+
+pytestmark = [pytest.mark.ranks(2), pytest.mark.ranks(1, 3, suite="slow")]
+
+
+@pytest.fixture
+def folder(tmp_path, monkeypatch):
+    hvd.init()
+    monkeypatch.setattr(omissions, "reported", {})
+    return hvd.broadcast_object(tmp_path)
+
+
+def warnings():
+    return hvd.broadcast_object("\n".join(omissions.reported))
+
+
+def saved_steps(folder):
+    hvd.barrier()
+    return sorted({int(path.name[5:14]) for path in folder.glob("step-*")})
+
+
+def build(options):
+    torch.manual_seed(0)
+    model = torch.nn.Linear(4, 2)
+    optimizer = torch.optim.SGD(model.parameters(), 0.05, momentum=0.9)
+    return model, optimizer if options is None else hvd.DistributedOptimizer(optimizer, **options)
+
+
+def accumulate(folder, options, last=12, after=lambda *_: None, every_steps=2):
+    model, optimizer = build(options)
+    loader = hvd.DataLoader(torch.randn(12 * hvd.size(), 4), 2, shuffle=True)
+    with Checkpointer(folder, every_steps=every_steps, keep=None, async_save=False) as checkpoint:
+        step = checkpoint.track(model=model, optimizer=optimizer, loader=loader).restore() or 0
+        for _ in loader.epochs(2):
+            for i, x in enumerate(loader, 1):
+                model(x).square().mean().backward()
+                if i % 3 == 0:
+                    optimizer.step()
+                    optimizer.zero_grad()
+                checkpoint.step()
+                step += 1
+                after(checkpoint, step)
+                if step == last:
+                    return model.weight.tolist()
+    raise AssertionError("too few steps")
+
+
+DECLARED = {"backward_passes_per_step": 3}
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        None,
+        {},
+        DECLARED,
+        {**DECLARED, "shard": "gradients"},
+        {**DECLARED, "strategy": "local_sgd"},
+    ],
+    ids=str,
+)
+def test_a_save_waits_for_the_update(folder, options):
+    whole = accumulate(folder / "whole", options)
+    assert saved_steps(folder / "whole") == [3, 6, 9, 12]
+    with pytest.raises(ZeroDivisionError):
+        accumulate(folder / "resumed", options, after=lambda _, step: 1 / (step - 5))
+    assert accumulate(folder / "resumed", options) == whole
+
+
+def test_a_stop_waits_for_the_update(folder):
+    def after(_, step):
+        if step == 3 and hvd.rank() == 0:
+            os.kill(os.getpid(), signal.SIGUSR2)
+
+    handlers = {x: signal.getsignal(x) for x in (1, 2, 10, 12, 15)}
+    try:
+        with pytest.raises(SystemExit):
+            accumulate(folder, DECLARED, after=after)
+    finally:
+        for number, handler in handlers.items():
+            signal.signal(number, handler)
+    assert saved_steps(folder) == [3, 6]
+
+
+@pytest.mark.parametrize(("argument", "last", "saved"), [(None, 12, 6), (None, 5, 5), (4, 12, 4)])
+def test_an_explicit_save_waits_or_warns(folder, argument, last, saved):
+    accumulate(folder, DECLARED, last, lambda c, step: step == 4 and c.save(argument), 100)
+    assert saved_steps(folder) == [saved]
+    assert ("accumulated" in warnings()) == (saved != 6)
+
+
+@pytest.mark.parametrize("loop", ["leftover gradients", "overflow", "manual update"])
+def test_other_gradients_delay_no_save(folder, loop):
+    model, optimizer = build(None)
+    with Checkpointer(folder, every_steps=1).track(model=model, optimizer=optimizer) as checkpoint:
+        for _ in range(3):
+            optimizer.zero_grad()
+            (model.weight.sum() * (torch.inf if loop == "overflow" else 1)).backward()
+            if loop == "manual update":
+                model.weight.detach().sub_(model.weight.grad)
+            elif loop == "leftover gradients":
+                optimizer.step()
+                model.weight.sum().backward()
+            checkpoint.step()
+    assert saved_steps(folder) == [1, 2, 3]
+
+
+@pytest.mark.slow
+def test_a_compiled_update_is_noticed(folder):
+    model, optimizer = build(None)
+    update = torch.compile(lambda: optimizer.step(), backend="eager")
+    with Checkpointer(folder, every_steps=1).track(model=model, optimizer=optimizer) as checkpoint:
+        for step in range(1, 11):
+            model(torch.ones(4)).sum().backward()
+            if step % 2 == 0:
+                (update if step > 2 else optimizer.step)()
+            checkpoint.step()
+    assert saved_steps(folder) == [6, 8, 10]
+
+
+def test_counting_continues_from_the_last_number(folder):
+    for first in (10, None):
+        with Checkpointer(folder).track(values={"a": 1}) as checkpoint:
+            checkpoint.restore()
+            checkpoint.step(first)
+            checkpoint.step()
+            checkpoint.save()
+    assert saved_steps(folder) == [11, 13]
+
+
+def test_a_loop_that_only_saves_resumes_from_its_newest_save(folder):
+    seen = []
+    for stop in (2, 4):
+        loader = hvd.DataLoader(range(8))
+        with Checkpointer(folder).track(loader=loader) as checkpoint:
+            checkpoint.restore()
+            for epoch in loader.epochs(stop):
+                seen.append((epoch, len(list(loader))))
+                checkpoint.save()
+    assert seen == [(epoch, len(loader)) for epoch in range(4)]
+
+
+SCHEDULES = {
+    "T_max": lr_scheduler.CosineAnnealingLR,
+    "total_steps": lambda x, n: lr_scheduler.OneCycleLR(x, 0.1, total_steps=n),
+    "milestones": lambda x, n: lr_scheduler.MultiStepLR(x, [n]),
+    "_schedulers.1.T_max": lambda x, n: lr_scheduler.SequentialLR(
+        x, [lr_scheduler.LinearLR(x), lr_scheduler.CosineAnnealingLR(x, n)], [2]
+    ),
+}
+
+
+@pytest.mark.parametrize("option", SCHEDULES)
+def test_an_edited_schedule_gets_a_warning(folder, option):
+    for length in (10, 10, 20):
+        model, optimizer = build(None)
+        scheduler = SCHEDULES[option](optimizer, length)
+        with Checkpointer(folder) as checkpoint:
+            checkpoint.track(model=model, optimizer=optimizer, scheduler=scheduler).restore()
+            optimizer.step()
+            scheduler.step()
+            checkpoint.step()
+            checkpoint.save()
+        assert option in warnings() if length == 20 else not warnings()
+
+
+def test_the_advice_for_an_added_group_resumes_exactly(folder):
+    def train(name, steps, adds_late):
+        model, _ = build(None)
+        groups = [{"params": [model.bias]}, {"params": [model.weight], "lr": 0.01}]
+        optimizer = torch.optim.Adam(groups[:1] if adds_late else groups)
+        optimizer = hvd.DistributedOptimizer(optimizer)
+        with Checkpointer(folder / name).track(model=model, optimizer=optimizer) as checkpoint:
+            for step in range(checkpoint.restore() or 0, steps):
+                model.weight.requires_grad_(step >= 2)
+                if adds_late and step == 2:
+                    optimizer.add_param_group(groups[1])
+                optimizer.zero_grad()
+                model(torch.ones(4) + hvd.rank()).square().sum().backward()
+                optimizer.step()
+                checkpoint.step()
+            checkpoint.save()
+        return model.weight.tolist()
+
+    train("resumed", 4, True)
+    assert "add_param_group" in warnings()
+    with pytest.raises(CheckpointError, match="add_param_group"):
+        train("resumed", 6, True)
+    assert train("resumed", 6, False) == train("late", 6, True) == train("early", 6, False)
