@@ -623,8 +623,8 @@ class ShardedSampler:
         )
         if hasattr(loader, "element_spec"):
             return OptionError(
-                f"{found}. A tf.data pipeline that shards itself needs no sampler: track "
-                "`batches = iter(data.repeat())` instead, and call next(batches) in each step"
+                f"{found}. A tf.data pipeline that shards itself needs no sampler: track the "
+                "epoch and the batch in a dict, and read `dataset(seed=epoch).skip(batch)`"
             )
         if self._costs is not None:
             return OptionError(f"{found}, as batch_sampler=sampler.batches")
