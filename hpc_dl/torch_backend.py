@@ -16,6 +16,8 @@ from hpc_dl.errors import OptionError
 
 #: The backend name to pass to ``torch.distributed.init_process_group``.
 NAME = "hpc_dl"
+#: Before this release, a process group written in Python cannot have a default backend.
+OLDEST_TORCH = (2, 6)
 #: If this variable is ``hpc_dl``, scripts that request gloo, or no backend, get this one.
 DDP_BACKEND = "HPC_DL_DDP_BACKEND"
 #: Copies of ``sweep_task.TASK`` and ``framework_variables.LAUNCH_VARIABLES``. Importing those
@@ -33,9 +35,12 @@ def check_autoload() -> None:
         version = metadata.version("torch")
     except metadata.PackageNotFoundError:
         return  # The script reports the missing package itself.
-    if tuple(map(int, re.findall(r"\d+", version)[:2])) < (2, 5):
-        reason = f"torch {version} does not autoload backends; 2.5 and later do"
-    elif os.environ.get("TORCH_DEVICE_BACKEND_AUTOLOAD", "1") != "1":
+    if tuple(map(int, re.findall(r"\d+", version)[:2])) < OLDEST_TORCH:
+        raise OptionError(
+            f"--ddp-backend {NAME} needs PyTorch 2.6 or newer, and this is torch {version}; "
+            "upgrade it, or leave the option out"
+        )
+    if os.environ.get("TORCH_DEVICE_BACKEND_AUTOLOAD", "1") != "1":
         reason = "TORCH_DEVICE_BACKEND_AUTOLOAD=0 prevents torch from loading it; unset it"
     elif not metadata.entry_points(group="torch.backends", name=NAME):
         reason = "hpc_dl was installed by an earlier version; run the same `pip install` again"
@@ -93,6 +98,9 @@ def use_cpus_in_accelerate(environ: MutableMapping[str, str]) -> None:
 
 
 def _create(options: Any, given: Any) -> Any:
+    from hpc_dl.core.framework_versions import require_version
+
+    require_version("torch", OLDEST_TORCH, f"the torch.distributed backend {NAME!r}")
     patches.freeze_garbage_in_forks()
     # Imported by name, because `hpc_dl.torch` imports this module.
     return import_module("hpc_dl.torch.backend.process_group").create(options, given)

@@ -1,13 +1,13 @@
 #!/bin/bash
 # Run the checks of `make test-gpu` on a cluster, and compare step times with DDP's on two nodes.
-# Activate an environment with a GPU build of torch and the extras mpi, jobs and test. Then run
+# Activate an environment with a GPU build of torch and the extras jobs and test. Then run
 #     sbatch [--account=... --partition=...] tools/check_gpus.sbatch [PYTEST ARGUMENTS]
 # at the top of a clone that both nodes share. Nothing is installed or downloaded.
+# Most device tests need the site's mpirun and mpi4py, and are skipped without an mpirun.
+# srun uses the site's MPI plugin; SLURM_MPI_TYPE selects another one from `srun --mpi=list`.
 # Attach gpu-report-JOB.txt to a bug report. It contains host names and paths.
 #SBATCH --nodes=2 --ntasks-per-node=2 --gpus-per-node=2 --cpus-per-task=4
 #SBATCH --time=01:00:00 --no-requeue --job-name=gpu-report --output=gpu-report-%j.txt
-
-mpi=${SLURM_MPI_TYPE:-pmix}  # the plugin for your MPI, from `srun --mpi=list`
 
 [[ -f benchmarks/gpu.py ]] || { echo "Submit this script from the top of a clone of hpc_dl."; exit 2; }
 python3 -c 'import hpc_dl, pytest, torch' || { echo "Activate the environment before sbatch."; exit 2; }
@@ -22,7 +22,7 @@ check() {  # check TITLE MINUTES COMMAND...; a failure or a hang does not preven
         *) summary+=("FAILED: $1 (exit code $?)"); failed=1 ;;
     esac
 }
-ranks=(srun --mpi="$mpi" --cpus-per-task="$SLURM_CPUS_PER_TASK" --gpu-bind=none --kill-on-bad-exit=1 --wait=0)
+ranks=(srun --cpus-per-task="$SLURM_CPUS_PER_TASK" --gpu-bind=none --kill-on-bad-exit=1 --wait=0)
 # The tests start their own ranks on one node, so they must not see the allocation.
 # shellcheck disable=SC2016
 alone=(srun --mpi=none --nodes=1 --ntasks=1 --ntasks-per-node=1 --gpu-bind=none

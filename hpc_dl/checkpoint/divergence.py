@@ -218,7 +218,8 @@ class _HostCopy:
         stacked = torch.stack(scalars)
         self._host = torch.empty(len(scalars), dtype=stacked.dtype, device="cpu", pin_memory=True)
         self._host.copy_(stacked, non_blocking=True)
-        self.copied = torch.accelerator.current_stream(stacked.get_device()).record_event()
+        gpus = torch.get_device_module(stacked.device)
+        self.copied = gpus.current_stream(stacked.device).record_event()
 
     def values(self) -> list[float]:
         """Return the numbers, waiting for the device if necessary."""

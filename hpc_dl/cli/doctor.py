@@ -62,8 +62,9 @@ def command(as_json: bool, site: str | None = None) -> None:
     """Check the installation and suggest fixes.
 
     Reports the frameworks, MPI, Horovod and GPUs, shows which communicator a job would use and why,
-    and runs an all-reduce on two real ranks. It also lists the patches of other libraries that do
-    not fit their installed versions. The exit code is 1 if something is broken.
+    and runs an all-reduce on two real ranks. It imports the adapter of each installed framework,
+    and lists the patches of other libraries that do not fit their installed versions. The exit code
+    is 1 if something is broken.
 
     With --site, it warns if the Open MPI or Cray MPICH of this environment does not fit the
     profile's MPI plugin, as `hpc-dl submit` does. Neither looks into a container, or into an
@@ -203,16 +204,17 @@ def _check_patches() -> Iterator[Finding]:
     try:
         unfit = json.loads(answer.strip().rpartition("\n")[2])
     except ValueError:
-        yield Finding("patches", "not checked", "absent", f"for the error, run python -m {program}")
+        remedy = f"for the error, run python -m {program}"
+        yield Finding("adapters", "importing them has crashed or hung", "broken", remedy)
         return
     if not unfit:
+        yield Finding("adapters", "those of all installed frameworks can be imported")
         yield Finding("patches", "all fit the installed libraries")
-    for is_required, message in unfit:
+    for is_required, message, *adapter in unfit:
         problem, _, remedy = message.rpartition(". ")
-        if is_required:
-            yield Finding("required patch", problem, "broken", remedy)
-        else:
-            yield Finding("optional patch", problem, "absent", remedy)
+        kind = "required patch" if is_required else "optional patch"
+        state: State = "broken" if is_required else "absent"
+        yield Finding(adapter[0] if adapter else kind, problem, state, remedy)
 
 
 def _check_gpus(frameworks: list[toolchain.Framework]) -> Iterator[Finding]:
@@ -294,6 +296,9 @@ def _find_mpirun() -> Mpirun | Finding:
     try:
         return find_mpirun()
     except HpcDlError as error:
+        if shutil.which("srun") and not os.environ.get("HPC_DL_MPIRUN"):  # as on Cray systems
+            remedy = "only `hpc-dl launch` needs it; check a job with `srun hpc-dl preflight`"
+            return Finding("mpirun", "not found, so no all-reduce was run", "absent", remedy)
         return Finding("mpirun", "not found", "broken", str(error))
 
 
@@ -304,7 +309,10 @@ def _mpirun_finding(mpirun: Mpirun) -> Finding:
 def _check_mpi_library() -> Finding:
     version = toolchain.module_version("mpi4py")
     if version is None:
-        remedy = "pip install 'hpc_dl[mpi]' (nothing to compile)"
+        remedy = (
+            "for a site's MPI, pip install --no-binary mpi4py mpi4py; "
+            "on a workstation, pip install 'hpc_dl[mpi]'"
+        )
         return Finding("mpi4py", "not installed", "absent", remedy)
     ask = (
         "import mpi4py; mpi4py.rc.initialize = False; from mpi4py import MPI; "

@@ -1,8 +1,9 @@
-"""Print the patches that do not fit the installed libraries, as JSON, for ``hpc-dl doctor``."""
+"""Print the adapters and patches that do not fit the installed libraries, for ``hpc-dl doctor``."""
 
 import json
 from contextlib import suppress
 from importlib import import_module
+from importlib.util import find_spec
 
 from hpc_dl.core.patching import declared
 from hpc_dl.errors import MissingComponentError
@@ -22,22 +23,41 @@ _FRAMEWORKS = {
     "keras": ("keras",),
     "keras.jax": ("jax",),
 }
+#: For each library, the adapter that its scripts import.
+_ADAPTERS = {
+    "torch": "torch",
+    "tensorflow": "tensorflow",
+    "keras": "keras",
+    "tf_keras": "tensorflow.keras",
+    "lightning": "lightning",
+    "pytorch_lightning": "lightning",
+    "transformers": "transformers",
+}
+_REMEDY = "Upgrade hpc_dl, or install the versions that docs/reference/versions.md lists"
 
 
 def main() -> None:
-    """Print a pair for each patch that does not fit: whether it is required, and the message."""
+    """Print a JSON list with an entry for each problem.
+
+    An entry says whether jobs fail, gives the message, and for an adapter also its name.
+    """
     _imports("torch._dynamo")  # It loads Triton, which can crash if TensorFlow precedes it.
-    remedy = "Upgrade hpc_dl, or install the versions that docs/reference/versions.md lists"
-    failed: dict[str, tuple[bool, str]] = {}  # The modules of one adapter fail with the same error.
+    # The modules of one adapter fail with the same error.
+    failed: dict[str, tuple[bool, str] | tuple[bool, str, str]] = {}
+    for library, adapter in _ADAPTERS.items():
+        if find_spec(library) is None:
+            continue
+        try:
+            import_module(library)
+            import_module(f"hpc_dl.{adapter}")
+        except Exception as error:
+            failed.setdefault(repr(error), _explain(adapter, error))
     for name in MODULES:
         try:
             import_module(f"hpc_dl.{name}")
         except Exception as error:
             if _has_frameworks(name):
-                # A version that the adapter refuses may be installed for other programs.
-                is_broken = not isinstance(error, MissingComponentError)
-                message = f"importing hpc_dl.{name} raised {error!r}. {remedy}"
-                failed.setdefault(repr(error), (is_broken, message))
+                failed.setdefault(repr(error), _explain(name, error))
     unfit = list(failed.values())
     unfit += [
         (patch.required, patch.explain(name))
@@ -46,6 +66,19 @@ def main() -> None:
         if _imports(name.partition(".")[0]) and patch.problem(name)
     ]
     print(json.dumps(unfit))
+
+
+def _explain(module: str, error: Exception) -> tuple[bool, str, str]:
+    """Return the entry for one of our modules that cannot be imported."""
+    name = f"hpc_dl.{module}"
+    cause = error.__cause__ or error
+    if isinstance(cause, ModuleNotFoundError) and cause.name in ("torch", "tensorflow", "jax"):
+        # Keras and Transformers are often installed for another framework than their default.
+        remedy = "Install it, or set KERAS_BACKEND" if module == "keras" else "Install it"
+        return False, f"needs {cause.name}, which is not installed. {remedy}", name
+    if isinstance(error, MissingComponentError) and ". " in str(error):
+        return True, str(error), name  # Its last sentence is the remedy.
+    return True, f"importing it raised {error!r}. {_REMEDY}", name
 
 
 def _has_frameworks(module: str) -> bool:

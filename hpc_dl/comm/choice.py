@@ -2,6 +2,7 @@
 
 import functools
 import importlib.util
+import json
 import os
 import re
 import sys
@@ -10,6 +11,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from hpc_dl.core.arrays import gpu_type
+from hpc_dl.core.framework_versions import check_versions, release_of
 from hpc_dl.core.launcher_env import (
     COMM,
     ELASTIC,
@@ -79,15 +81,32 @@ def choose(framework: str | None = None) -> Choice:
         raise MissingComponentError(_not_installed(launcher.name, framework))
     if not launcher.mpi and (choice := _choose_without_mpi(launcher)):
         return choice
-    if fits and horovod is not None and horovod.nccl and has_gpu(framework):
-        return Choice("horovod", "Horovod is built with NCCL")
+    if horovod is None or not fits:
+        return _choose_without_horovod(launcher, framework, "mpi4py is installed")
+    on_gpus = has_gpu(framework)
+    if horovod.nccl and on_gpus:
+        reason = "Horovod is built with NCCL"
+    elif importlib.util.find_spec("mpi4py") is None and not (on_gpus and gpu_backend()):
+        reason = f"started by {launcher.name}; mpi4py is not installed"
+    else:
+        return _choose_without_horovod(launcher, framework, "MPI is faster than Horovod on CPUs")
+    problem = horovod_problem(framework or horovod.default_framework)
+    if not problem:
+        return Choice("horovod", reason)
+    try:
+        return Choice(_choose_without_horovod(launcher, framework, "").spec, problem)
+    except MissingComponentError:
+        raise MissingComponentError(
+            f"several ranks were started by {launcher.name}, but {problem}. Build mpi4py with "
+            "`pip install --no-binary mpi4py mpi4py`, or run `hpc-dl horovod build`"
+        ) from None
+
+
+def _choose_without_horovod(launcher: Launcher, framework: str | None, why_mpi: str) -> Choice:
     if has_gpu(framework) and (backend := gpu_backend()):
         return Choice("torch", f"torch is built with {backend.upper()}", is_usual=True)
     if importlib.util.find_spec("mpi4py") is not None:
-        why = "MPI is faster than Horovod on CPUs" if fits else "mpi4py is installed"
-        return Choice("mpi", f"started by {launcher.name}; {why}", is_usual=True)
-    if fits:
-        return Choice("horovod", f"started by {launcher.name}; mpi4py is not installed")
+        return Choice("mpi", f"started by {launcher.name}; {why_mpi}", is_usual=True)
     if launcher.size == 1:
         return Choice("serial", f"started by {launcher.name} with one rank")
     if importlib.util.find_spec("torch") is not None:
@@ -233,6 +252,11 @@ class HorovodBuild(NamedTuple):
     frameworks: frozenset[str]
     nccl: bool
 
+    @property
+    def default_framework(self) -> str:
+        """The framework whose library serves a script that names none."""
+        return "torch" if "torch" in self.frameworks else "tensorflow"
+
 
 #: Horovod's native library for each framework.
 _LIBRARIES = {"torch": "torch/mpi_lib_v2*.so", "tensorflow": "tensorflow/mpi_lib*.so"}
@@ -255,9 +279,66 @@ def installed_horovod() -> HorovodBuild | None:
         for framework, pattern in _LIBRARIES.items()
         for path in Path(home).glob(pattern)
     }
-    # An NCCL build references this symbol. Loading the library to query it would initialize MPI.
+    # An NCCL build references this symbol. Loading the library would also load its framework.
     nccl = any(b"ncclAllReduce" in path.read_bytes() for path in libraries.values())
     return HorovodBuild(frozenset(libraries), nccl)
+
+
+#: The frameworks for which this package, and not the script, was the first to import Horovod.
+own_horovod_imports: set[str] = set()
+
+
+def import_horovod(framework: str) -> Any:
+    """Import and return Horovod's module for a framework, which does not initialize MPI.
+
+    Raises:
+        MissingComponentError: Horovod cannot be loaded, or is too old.
+    """
+    name = f"horovod.{framework}"
+    if name not in sys.modules:
+        own_horovod_imports.add(framework)
+    try:
+        module = importlib.import_module(name)
+    except Exception as error:  # Horovod and TensorFlow have their own types for this.
+        detail = str(error).strip().partition("\n")[0]
+        raise MissingComponentError(
+            f"Horovod does not load with {framework} ({detail}); run `hpc-dl horovod build`"
+        ) from error
+    check_versions("horovod")
+    return module
+
+
+def horovod_problem(framework: str) -> str:
+    """Return why the installed Horovod cannot connect the ranks of mpirun or srun, or ""."""
+    try:
+        installed = str(importlib.import_module(framework).__version__)
+    except ImportError:
+        return f"Horovod is built for {framework}, which cannot be imported"
+    # Loading a library that was compiled for another release may crash the process.
+    compiled = horovod_compiled_for().get(framework, installed)
+    if release_of(compiled) != release_of(installed):
+        return f"Horovod was compiled for {framework} {compiled}, and this is {installed}"
+    try:
+        hvd = import_horovod(framework)
+    except MissingComponentError as error:
+        return str(error)
+    on_gloo = not hvd.mpi_built() or os.environ.get("HOROVOD_CONTROLLER", "").lower() == "gloo"
+    if on_gloo and "HOROVOD_GLOO_RENDEZVOUS_ADDR" not in os.environ:
+        return "Horovod runs on Gloo, whose ranks only horovodrun can connect"
+    return ""
+
+
+def horovod_compiled_for() -> dict[str, str]:
+    """Return the version of each framework that the installed Horovod was compiled against."""
+    found = PathFinder.find_spec("horovod")
+    if found is None or not found.submodule_search_locations:
+        return {}
+    try:
+        data = json.loads(Path(found.submodule_search_locations[0], "metadata.json").read_text())
+    except (OSError, ValueError):
+        return {}
+    names = {"pytorch": "torch", "tensorflow": "tensorflow"}
+    return {names[name]: str(version) for name, version in data.items() if name in names}
 
 
 def horovod_is_replaced() -> bool:

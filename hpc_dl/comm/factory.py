@@ -16,7 +16,15 @@ from contextlib import contextmanager
 from typing import Any
 
 from hpc_dl.comm import stall
-from hpc_dl.comm.choice import Choice, choose, horovod_is_replaced, installed_horovod
+from hpc_dl.comm.base import warn_once
+from hpc_dl.comm.choice import (
+    Choice,
+    choose,
+    gpu_backend,
+    has_gpu,
+    horovod_is_replaced,
+    installed_horovod,
+)
 from hpc_dl.comm.protocol import Communicator
 from hpc_dl.comm.serial import SerialCommunicator
 from hpc_dl.core.launcher_env import (
@@ -87,6 +95,8 @@ def make(spec: str = "auto", framework: str | None = None) -> tuple[Communicator
             raise
         return SerialCommunicator(), Choice("serial", f"one rank needs no MPI: {error}")
     _check_size(communicator)
+    if parsed.name == "horovod" and communicator.name != "horovod":
+        choice = Choice(communicator.name, _NO_THREADS)
     return communicator, choice
 
 
@@ -102,6 +112,12 @@ def _check_size(communicator: Communicator) -> None:
         remedy = (
             "the script has made a process group of another size. Leave rank= and world_size= out "
             "of init_process_group(), or call hvd.init() without it"
+        )
+    elif (hvd := getattr(communicator, "hvd", None)) is not None and hvd.gloo_enabled():
+        cause = "HOROVOD_CONTROLLER selects it" if hvd.mpi_built() else "it is built without MPI"
+        remedy = (
+            f"Horovod runs on Gloo, because {cause}. Start the ranks with `horovodrun --gloo`, or "
+            "leave the choice of the communicator to 'auto'"
         )
     elif launcher.mpi:
         remedy = f"the MPI library does not support this launcher; {mpi_remedy(place.launcher)}"
@@ -195,6 +211,7 @@ def quieten_mpi() -> None:
 
 #: The remedy for a missing build of Horovod.
 BUILD = "build it with `hpc-dl horovod build`"
+_NO_THREADS = "this MPI library does not allow calls from Horovod's thread"
 
 
 def _horovod(framework: str | None) -> Communicator:
@@ -216,7 +233,15 @@ def _horovod(framework: str | None) -> Communicator:
     quieten_mpi()
     from hpc_dl.comm.horovod.start import make_horovod
 
-    return make_horovod(framework or min(found.frameworks, key=lambda name: name != "torch"))
+    if (world := make_horovod(framework or found.default_framework)) is not None:
+        return world
+    other = _torch(framework) if has_gpu(framework) and gpu_backend() else _mpi(framework)
+    warn_once(
+        other.rank,
+        f"{_NO_THREADS}, so this job uses the communicator {other.name!r}. To use Horovod, set "
+        "HOROVOD_MPI_THREADS_DISABLE=1, which leaves MPI to that thread",
+    )
+    return other
 
 
 def _tcp(framework: str | None) -> Communicator:

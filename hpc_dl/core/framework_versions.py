@@ -1,34 +1,84 @@
-"""The versions of TensorFlow and Keras that the adapters support."""
+"""The supported versions of the frameworks, and the errors that name them."""
 
 import re
 import sys
 
-from hpc_dl.errors import MissingComponentError
+from hpc_dl.errors import MissingComponentError, UnsupportedError
 
-#: For each module, its name in messages and its oldest supported release. Later releases with the
-#: same major version are accepted.
+#: For each module, its name in messages and its oldest supported release.
 SUPPORTED = {
-    "tensorflow": ("TensorFlow", (2, 17)),
-    "keras": ("Keras", (3, 7)),
-    "tf_keras": ("tf_keras", (2, 17)),
+    "torch": ("PyTorch", (2, 5)),
+    "tensorflow": ("TensorFlow", (2, 15)),
+    "keras": ("Keras", (3, 3)),
+    "tf_keras": ("tf_keras", (2, 15)),
+    "horovod": ("Horovod", (0, 26)),
 }
+#: Each major version of these has had another API, so a later one is refused too.
+_ONE_MAJOR_VERSION = ("tensorflow", "keras", "tf_keras")
+#: Without --no-deps, pip would replace the TensorFlow of a site's module.
+_BUILT_IN_KERAS = (
+    "To keep TensorFlow 2.15 and a script written for Keras 2, run `pip install --no-deps "
+    "keras==3.3.2 tf_keras==2.15.1 namex optree`, set TF_USE_LEGACY_KERAS=1, and use "
+    "`import tf_keras as keras`"
+)
+
+
+def release_of(version: str) -> tuple[int, int] | None:
+    """Return the major and minor number of a version, or None if it has none.
+
+    Sites often build from a release branch, so a pre-release counts as its release.
+
+    >>> release_of("2.6.0a0+df5bbc0")
+    (2, 6)
+    """
+    found = re.match(r"(\d+)\.(\d+)", version)
+    return None if found is None else (int(found[1]), int(found[2]))
+
+
+def _version(module: str) -> str:
+    return str(getattr(sys.modules.get(module), "__version__", ""))
+
+
+def is_older(module: str, minimum: tuple[int, int]) -> bool:
+    """Return whether a module is imported, and older than the release ``minimum``."""
+    release = release_of(_version(module))
+    return release is not None and release < minimum
 
 
 def check_versions(*modules: str) -> None:
     """Reject unsupported versions of these modules, as far as they are imported.
 
     Raises:
-        MissingComponentError: A version is too old, or has another major version.
+        MissingComponentError: A version is too old, or has an unsupported major version.
     """
     for module in modules:
         label, (major, minor) = SUPPORTED[module]
-        version = str(getattr(sys.modules.get(module), "__version__", ""))
-        found = re.match(r"(\d+)\.(\d+)", version)
-        if found is None or (int(found[1]) == major and int(found[2]) >= minor):
+        release = release_of(_version(module))
+        if release is None:
             continue
-        works = ", ".join(f"{name} >={a}.{b},<{a + 1}" for name, (a, b) in SUPPORTED.values())
+        is_capped = module in _ONE_MAJOR_VERSION
+        if release >= (major, minor) and (release[0] == major or not is_capped):
+            continue
+        wanted = f">={major}.{minor}" + (f",<{major + 1}" if is_capped else "")
+        if module == "keras" and release == (2, 15):
+            remedy = _BUILT_IN_KERAS
+        elif module == "horovod":
+            remedy = "Load another module of your site, or run `hpc-dl horovod build`"
+        else:
+            remedy = f"Load another module of your site, or run `pip install '{module}{wanted}'`"
         raise MissingComponentError(
-            f"{label} {version} is not supported; the supported versions are {works}. Run `pip "
-            f"install '{module}>={major}.{minor},<{major + 1}'`. For a script written for Keras 2, "
-            "install tf_keras beside Keras 3 and set TF_USE_LEGACY_KERAS=1"
+            f"{label} {_version(module)} is not supported; hpc_dl needs {label} {wanted}. {remedy}"
+        )
+
+
+def require_version(module: str, minimum: tuple[int, int], feature: str) -> None:
+    """Refuse a feature that needs a later release of an imported module.
+
+    Raises:
+        UnsupportedError: The module is older than ``minimum``.
+    """
+    if is_older(module, minimum):
+        raise UnsupportedError(
+            f"{feature} needs {SUPPORTED[module][0]} {minimum[0]}.{minimum[1]} or newer, and this "
+            f"is {_version(module)}; upgrade it, or load a newer module of your site"
         )

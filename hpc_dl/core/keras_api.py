@@ -17,6 +17,7 @@ from collections.abc import Sequence
 from typing import Any
 from weakref import WeakKeyDictionary
 
+from hpc_dl.core.framework_versions import check_versions
 from hpc_dl.errors import MissingComponentError, UnsupportedError
 
 #: The package of each major version.
@@ -40,7 +41,11 @@ def is_keras2(thing: object) -> bool:
 def keras_of(thing: object) -> Any:
     """Return the module ``keras`` or ``tf_keras`` that an object belongs to, or None."""
     version = keras_version(thing)
-    return None if version is None else sys.modules[PACKAGES[version]]
+    if version is None:
+        return None
+    # TensorFlow 2.15's own `keras` would pass for Keras 3 in a script without the Keras adapter.
+    check_versions(PACKAGES[version])
+    return sys.modules[PACKAGES[version]]
 
 
 def default_keras() -> Any:

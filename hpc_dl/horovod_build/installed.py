@@ -181,7 +181,8 @@ def _framework_state(
 ) -> FrameworkState:
     if built is None or installed is None:
         return FrameworkState(installed, built)
-    if installed != built:
+    # Horovod records `tf.__version__`, which lacks the label of a vendor's distribution ("+nv25").
+    if installed != built and (name != "tensorflow" or installed.partition("+")[0] != built):
         problem = (
             f"Horovod was compiled for {name} {built}, but {name} {installed} is installed: "
             f"{_REBUILD}"

@@ -4,6 +4,7 @@ import warnings
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from hpc_dl.core.framework_versions import require_version
 from hpc_dl.errors import MissingComponentError, OptionError
 from hpc_dl.planning.scenario import MATRICES, VOCABULARY
 from hpc_dl.world.layout import ModelLimits
@@ -137,6 +138,7 @@ def describe(model: Any, lora: int | None = None) -> Transformer:
     Args:
         lora: The rank of the LoRA adapters to add to the model, in place.
     """
+    require_version("torch", (2, 6), "planning a Transformers model")
     from hpc_dl.torch.parallel.build import model_limits  # loads torch
 
     config = model.config.get_text_config()

@@ -9,7 +9,7 @@ from importlib.machinery import PathFinder
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from hpc_dl.comm.choice import installed_horovod
+from hpc_dl.comm.choice import horovod_problem, installed_horovod
 from hpc_dl.core.launcher_env import COMM
 
 #: Packages that communicate through ``torch.distributed``.
@@ -134,7 +134,8 @@ def resolve(backend: Backend, on_gpus: bool, fault_tolerant: bool) -> Backend:
         return Backend("torch" if spec == "auto" else "torch:backend=gloo", framework)
     if spec == "auto" and on_gpus:
         horovod, wanted = installed_horovod(), framework or "torch"
-        if horovod is not None and horovod.nccl and wanted in horovod.frameworks:
+        has_nccl = horovod is not None and horovod.nccl and wanted in horovod.frameworks
+        if has_nccl and not horovod_problem(wanted):
             return Backend("horovod", wanted)
         if has_torch and has_device_backend():
             return Backend("torch", framework)

@@ -12,6 +12,7 @@ A typical script starts like this::
 
 from typing import TYPE_CHECKING
 
+from hpc_dl.core.framework_versions import check_versions as _check_versions
 from hpc_dl.core.lazy import lazy_exports
 from hpc_dl.errors import HpcDlError, MissingComponentError
 
@@ -21,6 +22,8 @@ except ModuleNotFoundError as error:
     raise MissingComponentError(
         f"hpc_dl.torch needs PyTorch ({error}); run `pip install 'hpc_dl[torch]'`"
     ) from error
+else:
+    _check_versions("torch")
 
 from hpc_dl.torch.basics import device, init
 from hpc_dl.torch.collectives import (

@@ -9,6 +9,7 @@ import torch.distributed as dist
 
 from hpc_dl.comm.torch.store import gather, job_of
 from hpc_dl.core.arrays.gpus import gpu_type
+from hpc_dl.core.framework_versions import require_version
 from hpc_dl.core.launcher_env import find_place
 from hpc_dl.core.text import plural
 from hpc_dl.errors import (
@@ -159,6 +160,7 @@ def shard_in_node(
         UnsupportedError: the model is sharded across nodes, or some parameters are not sharded.
         MismatchError: the ranks have different models. It is raised on every rank.
     """
+    require_version("torch", (2, 7), "hybrid sharding")
     from torch.distributed.fsdp import FSDPModule  # slow to import
 
     from hpc_dl.torch.parallel.workers import Workers, parse_rounds

@@ -36,6 +36,8 @@ PACKAGES = (
     *("pyarrow", "safetensors", "sklearn", "tensorflow", "tf_keras", "tifffile", "tokenizers"),
     *("torch", "transformers", "yaml", "zarr", "zfec"),
 )
+#: The packages that core tests may use, but that a stack of tests/versions may lack.
+FRAMEWORKS = ("keras", "tensorflow", "torch")
 
 
 class Environment(NamedTuple):
@@ -87,7 +89,8 @@ def _horovod() -> str:
     from hpc_dl.comm.choice import installed_horovod
 
     build = installed_horovod()
-    if build is None or not {"torch", "tensorflow"} <= set(build.frameworks):
+    installed = {name for name in ("torch", "tensorflow") if importlib.util.find_spec(name)}
+    if build is None or not installed <= build.frameworks:
         return "Horovod is not built for PyTorch and TensorFlow; run `make horovod`"
     return ""
 
@@ -140,6 +143,7 @@ _CHECKS: dict[str, Callable[[], str]] = {
     "tensorflow_gpu": lambda: _gpu(
         "tensorflow", "config.list_physical_devices('GPU')", "the extra tensorflow-cuda"
     ),
+    "micromamba": lambda: _programs("install it from conda-forge", "micromamba"),
     "apptainer": lambda: _programs("install it from conda-forge", "apptainer"),
     **{
         name: functools.partial(_programs, f"on Debian: apt-get install {name}", name)

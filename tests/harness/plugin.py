@@ -148,13 +148,16 @@ def _apply_missing(
     """Treat an optional package like any other component, and fail for a missing one in CI."""
     if report.passed or hasattr(report, "wasxfail"):
         return
-    if report.failed and suite == "core":  # It must pass without the optional packages.
-        return
+    # The core suite must pass without the optional packages, but a site may have one framework.
+    optional = components.FRAMEWORKS if report.failed and suite == "core" else components.PACKAGES
     text = report.longrepr[2] if report.skipped else report.longreprtext
+    # The place of the import shows whether the test or the package wanted it.
+    crash = getattr(report.longrepr, "reprcrash", None)
+    place = (crash.path, crash.lineno) if crash else (str(path), 1)
     for name in re.findall(r"No module named '(\w+)", text):
-        if name in components.PACKAGES and (reason := components.problem(name)):
+        if name in optional and (reason := components.problem(name)):
             text = components.MISSING + reason
-            report.outcome, report.longrepr = "skipped", (str(path), 1, text)
+            report.outcome, report.longrepr = "skipped", (*place, text)
     is_required = components.MISSING in text or "could not import" in text
     if report.skipped and is_required and components.in_ci():
         report.outcome, report.longrepr = "failed", text.removeprefix("Skipped: ")

@@ -91,7 +91,17 @@ class HorovodCollectives(DeviceCollectives):
     def reduce_scatter_into(self, out: Tensor, x: Tensor, op: Op, scale: float) -> None:
         if not x.numel():
             return
-        if op is not Op.SUM:  # Horovod's reduce-scatter only sums.
+        # Horovod stages the operations that its build lacks on the host. Unlike the others, its
+        # reduce-scatter does not wait for that copy, and would sum stale memory.
+        is_safe = self._binding.has_gpu_reduce_scatter
+        if not is_safe:
+            warn_once(
+                self._comm.rank,
+                "this Horovod has no reduce-scatter for GPUs, so an all-reduce takes its place and "
+                "sends twice as much. Use hvd.init('torch'), or a Horovod that is built with "
+                "HOROVOD_GPU_OPERATIONS=NCCL",
+            )
+        if not is_safe or op is not Op.SUM:  # Horovod's reduce-scatter only sums.
             self._allreduce(x, op, scale)
             _copy(out, x.view(self._size, -1)[self._comm.rank])
             return

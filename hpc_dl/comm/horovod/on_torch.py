@@ -1,7 +1,10 @@
 """Binding to ``horovod.torch``, which operates on zero-copy views of NumPy arrays."""
 
+import functools
+import re
 import threading
 import time
+from pathlib import Path
 from typing import Any
 
 import horovod.torch as hvd
@@ -14,6 +17,10 @@ from hpc_dl.core.arrays import is_device_tensor, torch_view
 _OPS = {op: getattr(hvd, op.capitalize()) for op in Op}
 #: Seconds between the polls of a background thread.
 _POLL_SECONDS = 2e-4
+#: The library has this C++ type only if Horovod creates the operation, even after `strip`.
+_GPU_REDUCE_SCATTER = re.compile(
+    rb"\0St15_Sp_counted_ptrIPN7horovod6common\d+(NCCL|MPI_GPU)Reducescatter"
+)
 
 
 class TorchBinding:
@@ -39,6 +46,11 @@ class TorchBinding:
         splits = torch_view(rows.astype(np.int32))
         output, counts = _wait(hvd.alltoall_async(_tensor(x), splits, name=name, process_set=group))
         return output if is_device_tensor(x) else output.numpy(), counts.numpy()
+
+    @functools.cached_property
+    def has_gpu_reduce_scatter(self) -> bool:
+        """Whether Horovod is known to be built with HOROVOD_GPU_REDUCESCATTER. It has no query."""
+        return bool(_GPU_REDUCE_SCATTER.search(Path(hvd.mpi_ops.mpi_lib.__file__).read_bytes()))
 
     def reduce_scatter(self, x: Any, name: str, group: Any) -> Any:
         """Sum a device tensor over the ranks, and return this rank's rows."""

@@ -10,6 +10,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from hpc_dl.comm.base import warn_once
+from hpc_dl.comm.choice import import_horovod, own_horovod_imports
 from hpc_dl.comm.horovod.base import ONE_JOIN, Binding, OverHorovod, process_sets
 from hpc_dl.comm.horovod.communicator import HorovodCommunicator
 from hpc_dl.core.stopping.shutdown import at_clean_exit
@@ -17,17 +18,19 @@ from hpc_dl.core.stopping.shutdown import at_clean_exit
 #: Horovod's modules that were initialized on an MPI which this package may call too. If the script
 #: initializes Horovod first, Horovod finalizes MPI on all ranks as soon as one of them exits.
 _shares_mpi: set[Any] = set()
-#: The frameworks for which this module has imported Horovod.
-_started: set[str] = set()
 
 
-def make_horovod(framework: str) -> OverHorovod:
-    """Initialize Horovod for ``torch`` or ``tensorflow``, and return the world communicator."""
+def make_horovod(framework: str) -> OverHorovod | None:
+    """Initialize Horovod for ``torch`` or ``tensorflow``, and return the world communicator.
+
+    Returns None if MPI turns out not to allow calls from Horovod's thread.
+    """
     os.environ.setdefault("HOROVOD_DYNAMIC_PROCESS_SETS", "1")
     # Horovod's thread and an agreement both spin in MPI, and may have only one core between them.
     os.environ.setdefault("OMPI_MCA_mpi_yield_when_idle", "1")
-    was_imported = f"horovod.{framework}" in sys.modules and framework not in _started
-    _started.add(framework)
+    import_horovod(framework)
+    was_imported = framework not in own_horovod_imports
+    own_horovod_imports.add(framework)  # A second init() does not warn again.
     binding: Binding
     if framework == "torch":
         from hpc_dl.comm.horovod.on_torch import TorchBinding
@@ -40,8 +43,16 @@ def make_horovod(framework: str) -> OverHorovod:
     hvd = binding.hvd
     if not hvd.is_initialized():
         process_sets.clear()
-        if _start_shared_mpi(hvd):
-            _shares_mpi.add(hvd)
+        if _can_share_mpi(hvd):
+            # The import initializes MPI, unless the script has opted out. No earlier call reveals
+            # the thread level, and MPI cannot be initialized twice.
+            from hpc_dl.comm.mpi.library import MPI
+
+            level = MPI.Query_thread() if MPI.Is_initialized() else None
+            if level == MPI.THREAD_MULTIPLE:
+                _shares_mpi.add(hvd)
+            elif level in (MPI.THREAD_SINGLE, MPI.THREAD_FUNNELED) and not was_imported:
+                return None  # A script that calls Horovod itself gets Horovod's warning instead.
         with _ready_for_timeline():
             hvd.init()
     kind = _communicator_class(framework, hvd in _shares_mpi)
@@ -68,18 +79,14 @@ def _communicator_class(framework: str, has_mpi: bool) -> type:
     return type(on_host.__name__, (HorovodDeviceTensors, on_host), {})
 
 
-def _start_shared_mpi(hvd: Any) -> bool:
-    """Initialize MPI if mpi4py can call it beside Horovod's thread, and return whether it can."""
-    if (
-        not hvd.mpi_built()
-        or os.environ.get("HOROVOD_CONTROLLER", "").lower() == "gloo"
-        or os.environ.get("HOROVOD_MPI_THREADS_DISABLE", "") not in ("", "0")
-        or not _links_mpi_of_mpi4py(hvd)
-    ):
-        return False
-    from hpc_dl.comm.mpi.library import MPI  # which initializes it, unless the script has opted out
-
-    return MPI.Is_initialized() and MPI.Query_thread() == MPI.THREAD_MULTIPLE
+def _can_share_mpi(hvd: Any) -> bool:
+    """Return whether Horovod will run on mpi4py's library, and ask it for threads."""
+    return (
+        hvd.mpi_built()
+        and os.environ.get("HOROVOD_CONTROLLER", "").lower() != "gloo"
+        and os.environ.get("HOROVOD_MPI_THREADS_DISABLE", "") in ("", "0")
+        and _links_mpi_of_mpi4py(hvd)
+    )
 
 
 def _links_mpi_of_mpi4py(hvd: Any) -> bool:

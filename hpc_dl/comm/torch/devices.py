@@ -78,7 +78,8 @@ def make_backend(
             non-blocking communicator.
     """
     if (kind := getattr(dist, f"ProcessGroup{name.upper()}", None)) is not None:
-        if kind.Options is torch._C._distributed_c10d.Backend.Options:  # XCCL before torch 2.9
+        generic = getattr(torch._C._distributed_c10d.Backend, "Options", None)  # not in torch 2.5
+        if kind.Options is generic:  # XCCL before torch 2.9
             return kind(store, rank, size)
         options = kind.Options()
         if abortable and hasattr(options, "config") and _may_be_non_blocking():

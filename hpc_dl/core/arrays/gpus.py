@@ -22,7 +22,9 @@ def gpu_type() -> str | None:
         return None
     accelerator = getattr(torch, "accelerator", None)  # added in torch 2.6
     if accelerator is None:
-        return "cuda" if torch.cuda.is_available() else None
+        if torch.cuda.is_available():
+            return "cuda"
+        return "xpu" if hasattr(torch, "xpu") and torch.xpu.is_available() else None
     return accelerator.current_accelerator().type if accelerator.is_available() else None
 
 

@@ -26,6 +26,7 @@ from hpc_dl.comm import Op
 from hpc_dl.compress import Policy, compatibility
 from hpc_dl.core.arrays import Parameter, host_view, torch_view
 from hpc_dl.core.compiled_names import uncompiled, uncompiled_keys, uncompiled_name
+from hpc_dl.core.framework_versions import require_version
 from hpc_dl.errors import OptionError, UnsupportedError
 from hpc_dl.sync import Saved, Traffic, state_of_rank
 from hpc_dl.sync.options import CompressionSpec
@@ -205,6 +206,7 @@ class CommHookState:
             MismatchError: On all ranks, if they hold different shards.
         """
         self.reject_auto()
+        require_version("torch", (2, 7), "hybrid sharding")
         from hpc_dl.torch.ddp.fsdp import describe_shards, hook_shards
 
         def average(parameters: Sequence[Parameter], gradients: torch.Tensor) -> None:

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
+from hpc_dl.core.framework_versions import is_older
 from hpc_dl.errors import UnsupportedError
 from hpc_dl.sync.options import CompressionSpec
 from hpc_dl.world import Mesh
@@ -121,7 +122,7 @@ def parallelize(
         UnsupportedError: PyTorch is older than 2.7, or the job is elastic. A block that cannot be
             compiled raises it in the first ``step``.
     """
-    if torch.__version__ < "2.7":
+    if is_older("torch", (2, 7)):
         raise UnsupportedError(
             f"parallelize() needs PyTorch 2.7 or newer, and this is {torch.__version__}; upgrade it"
         )

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 
 import torch
 
+from hpc_dl.core.framework_versions import is_older
 from hpc_dl.errors import UnsupportedError
 from hpc_dl.world import Mesh
 
@@ -81,7 +82,7 @@ def pipeline(
             equal micro-batches.
         UnsupportedError: PyTorch is older than 2.7.
     """
-    if torch.__version__ < "2.7":
+    if is_older("torch", (2, 7)):
         raise UnsupportedError(
             f"pipelines need PyTorch 2.7 or newer, and this is {torch.__version__}; upgrade it"
         )

@@ -36,6 +36,7 @@ def _healthy(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def set_outputs(monkeypatch: pytest.MonkeyPatch, outputs: Mapping[str, str]) -> None:
     """Set the output of programs by a word in their command; the others print nothing."""
+    outputs = {"patch_check": "[]", **outputs}
 
     def output(command: list[str], timeout: float = 0) -> str:
         return next((text for word, text in outputs.items() if word in " ".join(command)), "")
@@ -56,6 +57,14 @@ def test_patches_that_do_not_fit_are_listed(monkeypatch: pytest.MonkeyPatch) -> 
     set_outputs(monkeypatch, {"mpi4py": LIBRARY, "patch_check": f"noise\n{unfit}\n"})
     assert [found.value for found in broken().values()] == ["a.b is missing"]
     assert [found.value for found in named("optional patch")] == ["c.d is missing"]
+
+
+def test_an_adapter_that_is_refused_or_crashes_is_broken(monkeypatch: pytest.MonkeyPatch) -> None:
+    refused = '[[true, "Keras 3.0 is not supported. Upgrade", "hpc_dl.keras"]]'
+    set_outputs(monkeypatch, {"mpi4py": LIBRARY, "patch_check": refused})
+    assert broken()["hpc_dl.keras"].remedy == "Upgrade"
+    set_outputs(monkeypatch, {"mpi4py": LIBRARY, "patch_check": ""})
+    assert list(broken()) == ["adapters"]
 
 
 def test_a_healthy_machine_has_nothing_to_repair() -> None:
@@ -89,6 +98,9 @@ def test_no_mpirun(monkeypatch: pytest.MonkeyPatch) -> None:
         raise MissingComponentError("no mpirun was found; install one")
 
     monkeypatch.setattr(doctor, "find_mpirun", fail)
+    monkeypatch.setattr(doctor.shutil, "which", lambda _: "/usr/bin/srun")
+    assert broken() == {}
+    monkeypatch.setattr(doctor.shutil, "which", lambda _: None)
     found = broken()
     assert "install one" in found["mpirun"].remedy
     assert not any("auto" in finding.name for finding in run_checks())

@@ -1,4 +1,4 @@
-"""An adapter that cannot be imported is reported, unless its framework cannot either."""
+"""An adapter that cannot be imported is reported, unless its framework is not installed."""
 
 import json
 
@@ -27,7 +27,28 @@ def test_a_failed_import(monkeypatch, capsys, failing, count, kind):
 
     monkeypatch.setattr(patch_check, "import_module", import_module)
     monkeypatch.setattr(patch_check, "declared", [])
+    monkeypatch.setattr(patch_check, "find_spec", lambda name: None if name in failing else name)
     patch_check.main()
     unfit = json.loads(capsys.readouterr().out)
-    assert [is_required for is_required, _ in unfit] == [kind is ImportError] * count
-    assert all("a name has moved" in message for _, message in unfit)
+    assert [entry[0] for entry in unfit] == [True] * count
+    assert all("a name has moved" in entry[1] for entry in unfit)
+
+
+@pytest.mark.parametrize(
+    ("error", "is_broken"),
+    [
+        (AttributeError("_ARRAY_API not found"), True),
+        (ModuleNotFoundError(name="tensorflow"), False),
+    ],
+)
+def test_an_installed_framework_that_cannot_be_imported(monkeypatch, capsys, error, is_broken):
+    def import_module(name):
+        if "keras" in name:
+            raise error
+
+    monkeypatch.setattr(patch_check, "import_module", import_module)
+    monkeypatch.setattr(patch_check, "declared", [])
+    monkeypatch.setattr(patch_check, "find_spec", lambda name: name)
+    patch_check.main()
+    ((found, _, name),) = json.loads(capsys.readouterr().out)
+    assert (found, name) == (is_broken, "hpc_dl.keras")

@@ -55,6 +55,7 @@ def setup(monkeypatch: pytest.MonkeyPatch) -> Setup:
         for name, value in machine.environment.items():
             monkeypatch.setenv(name, value)
         monkeypatch.setattr(choice, "installed_horovod", lambda: machine.horovod)
+        monkeypatch.setattr(choice, "horovod_problem", lambda framework: "")
         monkeypatch.setattr(choice, "gpu_backend", lambda: machine.backend)
         monkeypatch.setattr(choice, "has_gpu", lambda framework: machine.gpu)
         hidden = {name for name in ("mpi4py", "torch") if not getattr(machine, name)}

@@ -1,4 +1,4 @@
-"""Unsupported versions of TensorFlow and Keras are refused when an adapter is imported."""
+"""Unsupported versions of the frameworks are refused when an adapter is imported."""
 
 import configparser
 import os
@@ -10,21 +10,22 @@ from types import SimpleNamespace
 import pytest
 
 from hpc_dl.core.framework_versions import SUPPORTED, check_versions
-from hpc_dl.core.keras_api import default_keras
+from hpc_dl.core.keras_api import default_keras, is_layer
 from hpc_dl.errors import MissingComponentError
 
 
 @pytest.mark.parametrize(
-    ("adapter", "module", "version"),
+    ("adapter", "module", "version", "advice"),
     [
-        ("tensorflow", "tensorflow", "1.15.5"),
-        ("tensorflow.keras", "tensorflow", "2.15.1"),
-        ("keras", "keras", "2.15.0"),
-        ("keras", "keras", "3.4.1"),
-        ("keras", "keras", "4.0.0"),
+        ("torch", "torch", "2.4.1", "PyTorch >=2.5"),
+        ("tensorflow", "tensorflow", "1.15.5", "TensorFlow >=2.15,<3"),
+        ("tensorflow.keras", "tensorflow", "2.14.1", "TensorFlow >=2.15,<3"),
+        ("keras", "keras", "2.15.0", "--no-deps keras==3.3.2 tf_keras==2.15.1"),
+        ("keras", "keras", "3.2.1", "Keras >=3.3,<4"),
+        ("keras", "keras", "4.0.0", "Keras >=3.3,<4"),
     ],
 )
-def test_an_adapter_names_the_versions_that_work(adapter, module, version, tmp_path):
+def test_an_adapter_names_the_versions_that_work(adapter, module, version, advice, tmp_path):
     (tmp_path / f"{module}.py").write_text(f"__version__ = {version!r}\n")
     result = subprocess.run(
         [sys.executable, "-c", f"import hpc_dl.{adapter}"],
@@ -35,19 +36,19 @@ def test_an_adapter_names_the_versions_that_work(adapter, module, version, tmp_p
     )
     error = result.stderr.splitlines()[-1]
     assert f"{version} is not supported" in error
-    assert "TensorFlow >=2.17,<3, Keras >=3.7,<4, tf_keras >=2.17,<3" in error
+    assert advice in error
 
 
 @pytest.mark.parametrize(
     ("version", "works"),
-    [("2.16.0", False), ("2.9.0", False), ("2.17.0", True), ("2.100.0.dev2026", True)],
+    [("2.14.0", False), ("2.9.0", False), ("2.15.0a0+site", True), ("2.100.0.dev2026", True)],
 )
 def test_versions_are_compared_as_numbers(version, works, monkeypatch):
     monkeypatch.setitem(sys.modules, "tf_keras", SimpleNamespace(__version__=version))
     if works:
         check_versions("tf_keras")
     else:
-        with pytest.raises(MissingComponentError, match=r"pip install 'tf_keras>=2\.17,<3'"):
+        with pytest.raises(MissingComponentError, match=r"pip install 'tf_keras>=2\.15,<3'"):
             check_versions("tf_keras")
 
 
@@ -55,9 +56,9 @@ def test_the_oldest_versions_are_those_that_pip_installs():
     setup = configparser.ConfigParser()
     setup.read(Path(__file__).parents[3] / "setup.cfg")
     extras = setup["options.extras_require"]
-    required = (extras["tensorflow"] + extras["keras2"]).split()
+    required = (extras["tensorflow"] + extras["keras2"] + extras["torch"] + extras["jax"]).split()
     for module, (_, (major, minor)) in SUPPORTED.items():
-        assert f"{module}>={major}.{minor}" in required
+        assert f"{module}>={major}.{minor}" in required or module == "horovod"  # no wheels
 
 
 @pytest.mark.parametrize(
@@ -82,3 +83,10 @@ def test_a_missing_keras_2_is_named(monkeypatch):
     monkeypatch.setitem(sys.modules, "tf_keras", None)
     with pytest.raises(MissingComponentError, match="pip install tf_keras"):
         default_keras()
+
+
+def test_a_model_of_the_built_in_keras_2_does_not_pass_for_keras_3(monkeypatch):
+    monkeypatch.setitem(sys.modules, "keras", SimpleNamespace(__version__="2.15.0"))
+    model = type("Model", (), {"__module__": "keras.src.engine.training"})()
+    with pytest.raises(MissingComponentError, match="TF_USE_LEGACY_KERAS=1"):
+        is_layer(model)

@@ -74,7 +74,9 @@ def test_the_choice_depends_on_the_installation_and_not_on_the_gpus(
 ) -> None:
     monkeypatch.delenv("HPC_DL_COMM", raising=False)
     monkeypatch.setattr(backend, "has_device_backend", lambda: True)
-    for has_nccl, spec in ((False, "torch"), (True, "horovod")):
+    cases = ((False, "", "torch"), (True, "it does not load", "torch"), (True, "", "horovod"))
+    for has_nccl, problem, spec in cases:
+        monkeypatch.setattr(backend, "horovod_problem", lambda _, problem=problem: problem)
         build = HorovodBuild(frozenset(["torch"]), has_nccl)
         monkeypatch.setattr(backend, "installed_horovod", lambda build=build: build)
         assert resolve(Backend(), on_gpus=True, fault_tolerant=False).spec == spec
