@@ -259,7 +259,8 @@ def test_other_endings(cluster: Cluster, tmp_path: Path, script: str) -> None:
     sized.ends_as("COMPLETED", 0)
     assert "on 4 ranks over mpi" in sized.log
     killed.ends_as("FAILED", 0)
-    assert killed.status()["said"].startswith("rank 1 on "), killed.log
+    # mpirun may hear first of the abort of rank 0.
+    assert re.search("^rank 1 on |only lost its connection", killed.status()["said"]), killed.log
     cancelled.ends_as("CANCELLED", 0)
     if script == "srun":
         assert re.search(r"saved at step \d+ on SIG", cancelled.log), cancelled.log
@@ -321,20 +322,19 @@ def test_a_job_that_may_not_be_requeued_saves_and_can_be_continued(
 @pytest.mark.slow
 def test_a_missing_or_early_warning_causes_no_loop(cluster: Cluster, tmp_path: Path) -> None:
     without = edited(tmp_path / "a", "#SBATCH --signal=B:USR1@300\n", "")
-    to_steps = edited(tmp_path / "b", "B:USR1@300", "USR1@180")
+    with_sigterm = edited(tmp_path / "b", "B:USR1", "B:TERM")
     hidden = ("--time=3", "--signal=B:USR1@170")
     early = Job(cluster, tmp_path / "early", "srun", NUMPY, "--time=3", slow_starts=1)
     missing = Job(cluster, tmp_path / "missing", without, NUMPY, "--time=1", slow_starts=1)
-    direct = Job(cluster, tmp_path / "direct", to_steps, OWN_HANDLER, "--time=4")
+    direct = Job(cluster, tmp_path / "direct", with_sigterm, NUMPY, "--time=6", slow_starts=1)
     unseen = Job(cluster, tmp_path / "unseen", without, NUMPY, *hidden, slow_starts=3)
     missing.ends_as("COMPLETED", 1)
     assert missing.log.startswith("hpc-dl: the batch script has no --signal")
     early.ends_as("COMPLETED", 1)
     assert "little or no time to train" in early.log.splitlines()[0]
     assert read_restarts(early.run)[0].time - history(early.run)[0].time > 70
-    direct.wait_for_end()
-    assert "has no `B:`" in direct.log.splitlines()[0]
-    assert "; requeued" not in direct.log
+    direct.ends_as("FAILED", 0)
+    assert "not requeued, because --signal leaves no time" in direct.log
     unseen.wait_for("the first two starts were stopped almost at once")
 
 

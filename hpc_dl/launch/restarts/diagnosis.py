@@ -89,6 +89,11 @@ _MPIRUN_EXIT = re.compile(
     r"process rank (?P<rank>\d+) with PID \d+ on node (?P<node>\S+)\s+exited\s+on\s+signal\s+"
     r"(?P<number>\d+)"
 )
+#: Open MPI aborts a rank whose peer on another node has died, and mpirun may hear of that first.
+_SOCKET_CLOSED = "An error occurred in Socket closed"
+_MPIRUN_ABORT = re.compile(
+    r'process rank (\d+) with PID\s+\d+\s+on\s+node\s+\S+\s+calling\s+"abort"'
+)
 #: How srun, which uses strsignal(3), names the signals with which a process crashes or is killed.
 _FATAL_SIGNALS = {
     "Aborted": signal.SIGABRT,
@@ -184,6 +189,13 @@ def find_crash(code: int, first: Mapping[str, Any], log: str) -> Optional[Crash]
             break  # The ranks were terminated, and any later kill is that of a slow one.
         if recorded is None:
             return Crash(int(exited[1]), rank, node, is_indirect=True)
+    aborted = _MPIRUN_ABORT.search(log)
+    if recorded is None and aborted and _SOCKET_CLOSED in log:
+        reason = (
+            f"a rank was killed or has crashed. mpirun names rank {aborted[1]}, which has only "
+            "lost its connection to it; srun would name the right one"
+        )
+        return Crash(1, reason=reason, is_indirect=True)
     return recorded
 
 

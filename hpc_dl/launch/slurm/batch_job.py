@@ -144,7 +144,7 @@ def check_job(job: BatchJob) -> list[str]:
     """Return a warning for each mistake in the batch script that the job can run with.
 
     Raises:
-        OptionError: The job's warning would kill the supervisor.
+        OptionError: The job's warning would bypass or kill the supervisor.
     """
     problems = []
     if not job.may_requeue:
@@ -169,18 +169,18 @@ def check_job(job: BatchJob) -> list[str]:
 
     is_handled = warning.is_signal(signal.SIGUSR1) or warning.is_signal(signal.SIGTERM)
     if not warning.is_for_batch_script:
-        problems.append(
-            f"--signal={warning.text} has no `B:`, so it may also kill mpirun's daemons and the "
-            f"script's child processes; write `{_RECOMMENDED}`"
+        # A script that saves and exits on it would seem to have finished.
+        raise OptionError(
+            f"--signal={warning.text} has no `B:`, so it would bypass `hpc-dl supervise`, and may "
+            f"kill mpirun's daemons and the script's child processes; write `{_RECOMMENDED}`"
         )
-    elif job.receives_signals and not is_handled:
+    if job.receives_signals and not is_handled:
         raise OptionError(f"--signal={warning.text} would kill this job; write `{_RECOMMENDED}`")
     if job.is_warned_too_early:
-        half = jobs.duration(job.limit / 2)
-        if warning.is_for_batch_script and warning.is_signal(signal.SIGUSR1):
-            result = f"the job trains for {half} before it acts on the signal"
+        if warning.is_signal(signal.SIGUSR1):
+            result = "the job trains for half of that before it acts on the signal"
         else:
-            result = f"the job is not requeued if it stops within {half}"
+            result = "the job is not requeued if it stops in the first half of that"
         problems.append(
             f"the batch script's --signal={warning.text} leaves little or no time to train within "
             f"the limit of {jobs.duration(job.limit)}, so {result}. Raise --time, or lower the "

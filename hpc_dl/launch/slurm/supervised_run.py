@@ -15,7 +15,6 @@ from hpc_dl.errors import DataError, OptionError
 from hpc_dl.launch.restarts.ending import SIGNAL, forget_ending
 from hpc_dl.launch.slurm import record, supervisor, user_command
 from hpc_dl.launch.slurm.batch_job import BatchJob, check_job, find_batch_job
-from hpc_dl.launch.slurm.jobs import duration
 from hpc_dl.launch.slurm.render import STARTUP_SECONDS
 from hpc_dl.launch.slurm.settings import Settings
 
@@ -135,7 +134,7 @@ def _supervisor_options(job: BatchJob, run: Path, restarts: int) -> list[str]:
         is_early = True
         supervisor.write(
             "the first two starts were stopped almost at once, so no signal requeues this one "
-            f"within {duration(job.limit / 2)}; check sbatch's --signal against its --time"
+            "in the first half of its time; check sbatch's --signal against its --time"
         )
     if is_early:
         options.append(f"--earliest-stop={job.began + job.limit / 2}")

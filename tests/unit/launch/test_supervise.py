@@ -70,8 +70,7 @@ def test_defaults_yield_to_the_user_and_do_not_confine_the_daemons_of_mpirun(lau
         ("#SBATCH --signal=B:TERM@2400", 60, ""),
         ("##SBATCH --signal=B:USR1@300", 240, "has no --signal"),
         ("module load x\n#SBATCH --signal=B:USR1@300", 240, "has no --signal"),
-        ("#SBATCH --signal=SIGUSR1@90", 240, "has no `B:`"),
-        ("#SBATCH --signal=B:USR1@300", 5, "trains for 2 min"),
+        ("#SBATCH --signal=B:USR1@300", 5, "trains for half"),
         ("#SBATCH --signal=B:TERM@300", 5, "is not requeued"),
     ],
 )
@@ -81,9 +80,10 @@ def test_the_signal_is_checked(script, minutes, problem):
     assert problem in "".join(found)
 
 
-def test_a_signal_that_would_kill_the_supervisor_is_refused():
-    with pytest.raises(OptionError, match="B:USR2@60 would kill"):
-        check_job(job_with("#SBATCH --signal=B:USR2@60"))
+@pytest.mark.parametrize("value", ["B:USR2@60", "SIGUSR1@90"])
+def test_a_signal_that_would_kill_or_bypass_the_supervisor_is_refused(value):
+    with pytest.raises(OptionError, match=f"{value} .*write `#SBATCH --signal=B:USR1"):
+        check_job(job_with(f"#SBATCH --signal={value}"))
 
 
 def test_a_job_that_may_not_be_requeued_still_restarts_in_its_allocation():
