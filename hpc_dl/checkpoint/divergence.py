@@ -25,6 +25,7 @@ from hpc_dl.checkpoint.coordination import all_maxima
 from hpc_dl.checkpoint.local_gradients import LocalGradients
 from hpc_dl.checkpoint.spikes import Jump, SpikeDetector
 from hpc_dl.core.arrays import host_view, is_device_tensor
+from hpc_dl.core.arrays.convert import is_keras_variable
 from hpc_dl.core.launcher_env import NEW_RUN_DIR, RUN_DIR
 from hpc_dl.errors import OptionError, TrainingDivergedError
 from hpc_dl.observe.divergence import Divergence, record_divergence
@@ -114,7 +115,7 @@ def local_parameters(
             continue
         seen.add(id(parameter))
         values, trainable = parameter, getattr(parameter, "requires_grad", True)
-        if keras is not None and isinstance(parameter, keras.Variable):
+        if keras is not None and is_keras_variable(parameter):
             values = parameter.value if blocking else _peek(parameter, keras.config.backend())
             trainable = parameter.trainable
             if values is None:

@@ -26,6 +26,7 @@ from hpc_dl.checkpoint.format.tensors import (
 )
 from hpc_dl.checkpoint.format.tree import Flat
 from hpc_dl.core.arrays import gpu_module, host_view, is_device_tensor, torch_view
+from hpc_dl.core.arrays.convert import is_keras_variable
 from hpc_dl.core.arrays.layout import ALIGNMENT
 from hpc_dl.errors import CheckpointError
 
@@ -305,8 +306,7 @@ def memory_of(tensor: Any) -> Any:
 
 def backend_tensor(tensor: Any) -> Any:
     """Return the backend's tensor inside a Keras variable, or any other tensor itself."""
-    keras = sys.modules.get("keras")
-    return tensor.value if keras is not None and isinstance(tensor, keras.Variable) else tensor
+    return tensor.value if is_keras_variable(tensor) else tensor
 
 
 def split_by_memory(tensors: Mapping[str, Any]) -> tuple[dict[str, Array], dict[str, Any]]:

@@ -144,6 +144,11 @@ def optimizer_name(optimizer: Any) -> str:
     return str(inner._name if is_legacy_optimizer(inner) else inner.name)
 
 
+def step_counter(optimizer: Any) -> Any:
+    """Return the variable that counts an optimizer's calls, in Keras 3.3 ``iterations``."""
+    return optimizer._iterations if hasattr(optimizer, "_iterations") else optimizer.iterations
+
+
 def is_optimizer_built(optimizer: Any) -> bool:
     """Return whether an optimizer has created its state for some variables."""
     if not is_keras2(optimizer):

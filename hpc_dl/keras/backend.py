@@ -10,6 +10,7 @@ import keras
 from numpy.typing import ArrayLike
 
 from hpc_dl.core.arrays import is_device_tensor
+from hpc_dl.core.arrays.convert import is_keras_variable
 from hpc_dl.errors import UnsupportedError
 from hpc_dl.sync.options import Gradient
 from hpc_dl.sync.parameters import DeferredReplicaGuard, unwrap_variable
@@ -100,7 +101,7 @@ def to_numpy(x: Any) -> Any:
     if NAME == "jax":
         return adapter.to_host(x)
     # Unwrap Keras variables: NumPy 2 warns when it converts the variable itself.
-    native = x.value if isinstance(x, keras.Variable) else x
+    native = x.value if is_keras_variable(x) else x
     return keras.ops.convert_to_numpy(native) if NAME == "torch" else native.numpy()
 
 

@@ -18,6 +18,7 @@ from hpc_dl.checkpoint.parts.keras_layers import (
     write_layers,
 )
 from hpc_dl.checkpoint.parts.on_keras import build_optimizer, model_optimizers, trained_variables
+from hpc_dl.core.arrays.convert import is_keras_variable
 from hpc_dl.core.keras_api import (
     inner_optimizer,
     is_keras2,
@@ -26,6 +27,7 @@ from hpc_dl.core.keras_api import (
     optimizer_name,
     optimizer_variables,
     sort_slots,
+    step_counter,
 )
 from hpc_dl.errors import MismatchError, UnsupportedError
 from hpc_dl.keras.backend import to_numpy
@@ -155,7 +157,9 @@ def _check_sharded(optimizers: Sequence[Any]) -> None:
     ]
     if not sharded:
         return
-    steps = allgather_object([int(to_numpy(x._iterations)) for x in map(inner_optimizer, sharded)])
+    steps = allgather_object(
+        [int(to_numpy(step_counter(x))) for x in map(inner_optimizer, sharded)]
+    )
     if any(theirs != steps[0] for theirs in steps):
         raise MismatchError(
             f"the optimizers of the ranks have taken {[theirs[0] for theirs in steps]} steps, and "
@@ -261,7 +265,7 @@ def adopt_names(
     differ in other ways are kept, and cause an error later.
     """
     slots = {id(v) for optimizer in optimizers for v in optimizer_variables(optimizer)}
-    named = [v for v in variables if in_keras2 or isinstance(v, keras.Variable)]
+    named = [v for v in variables if in_keras2 or is_keras_variable(v)]
     names = [getattr(v, "path", v.name) for v in named]
     root_names = broadcast_object(names, root_rank)
     of_layers = [id(v) not in slots for v in named]

@@ -14,6 +14,7 @@ import numpy as np
 from hpc_dl.comm import Communicator
 from hpc_dl.comm.protocol import Array
 from hpc_dl.compress import Policy, Segment, Unit
+from hpc_dl.core.arrays.convert import is_keras_variable
 from hpc_dl.errors import OptionError, UnsupportedError
 from hpc_dl.keras import backend
 from hpc_dl.keras.onebit import SharedMomentum
@@ -333,7 +334,7 @@ def _using_rates(optimizer: Any, rates: Array | None) -> Iterator[None]:
 @contextmanager
 def _using_rate(optimizer: Any, rate: float) -> Iterator[None]:
     own = optimizer._learning_rate
-    if isinstance(own, keras.Variable):
+    if is_keras_variable(own):
         before = float(backend.to_numpy(own))
         own.assign(rate)
         try:

@@ -25,6 +25,7 @@ from hpc_dl.checkpoint.format.containers import Code, build_container, describe_
 from hpc_dl.checkpoint.format.layouts import TensorComponents, strides_of, take_apart, with_strides
 from hpc_dl.checkpoint.format.tensors import MALFORMED, Array, is_ml_dtype, type_name, type_of
 from hpc_dl.core.arrays import TensorShard, torch_view
+from hpc_dl.core.arrays.convert import is_keras_variable
 from hpc_dl.errors import CheckpointError
 
 Json: TypeAlias = Any
@@ -269,10 +270,10 @@ def _is_tensor(x: Any) -> str:
         return "torch" if stored else ""
     if isinstance(x, np.ndarray):
         return "" if x.dtype.hasobject or x.dtype.fields is not None else "array"
-    tf, keras = sys.modules.get("tensorflow"), sys.modules.get("keras")
+    tf = sys.modules.get("tensorflow")
     if tf is not None and isinstance(x, tf.Tensor | tf.Variable):
         return "" if np.dtype(x.dtype.as_numpy_dtype).hasobject else "array"
-    return "array" if keras is not None and isinstance(x, keras.Variable) else ""
+    return "array" if is_keras_variable(x) else ""
 
 
 def _memory_key(x: Any) -> Any:

@@ -12,6 +12,7 @@ from weakref import WeakKeyDictionary
 import keras
 import numpy as np
 
+from hpc_dl.core.arrays.convert import is_keras_variable
 from hpc_dl.core.keras_api import is_keras2, keras_of
 
 #: Arrays by name, or None if the layer has not been adapted yet.
@@ -168,7 +169,7 @@ def _has_own_loading(layer: Any) -> bool:
 def _own_state(layer: Any) -> LayerState:
     """Return the state that a layer saves in addition to its variables."""
     store = _store(layer)
-    return {name: value for name, value in store.items() if not isinstance(value, keras.Variable)}
+    return {name: value for name, value in store.items() if not is_keras_variable(value)}
 
 
 def _set_own_state(layer: Any, state: Mapping[str, Any]) -> None:

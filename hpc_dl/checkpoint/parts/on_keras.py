@@ -32,6 +32,7 @@ from hpc_dl.checkpoint.parts.generators import (
 from hpc_dl.checkpoint.parts.keras_layers import read_layers, without_layer_state, write_layers
 from hpc_dl.core import keras_api
 from hpc_dl.core.arrays import StoredTensor
+from hpc_dl.core.arrays.convert import is_keras_variable
 from hpc_dl.errors import CheckpointError, UnsupportedError
 from hpc_dl.world import current, is_initialized
 
@@ -686,7 +687,7 @@ def set_variable(variable: Any, saved: Any) -> None:
 
 
 def _is_divided(variable: Any) -> bool:
-    if keras.config.backend() != "torch" or not isinstance(variable, keras.Variable):
+    if keras.config.backend() != "torch" or not is_keras_variable(variable):
         return False
     from hpc_dl.checkpoint.parts.tensor_subclasses import is_dtensor
 

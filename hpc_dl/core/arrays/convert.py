@@ -49,8 +49,7 @@ def host_view(x: object) -> Array:
         return x
     if _is_torch(x):
         return _torch_to_host(x)
-    keras = sys.modules.get("keras")
-    if keras is not None and isinstance(x, keras.Variable):
+    if is_keras_variable(x):
         return host_view(x.value)
     if _is_tensorflow(x):
         if not hasattr(x, "numpy"):
@@ -101,8 +100,7 @@ def from_host(array: Array, like: object) -> Any:
         return array
     if _is_torch(like):
         return torch_view(array).to(like.device)
-    keras = sys.modules.get("keras")
-    if keras is not None and isinstance(like, keras.Variable):
+    if is_keras_variable(like):
         like = like.value
         if _is_torch(like):
             return from_host(array, like)
@@ -129,6 +127,12 @@ def is_device_tensor(x: object) -> bool:
 def is_host_device(device: "torch.device") -> bool:
     """Return whether tensors on a ``torch.device`` can be viewed as NumPy arrays."""
     return bool(device.type == "cpu")
+
+
+def is_keras_variable(x: object) -> bool:
+    """Return whether an object is a variable of Keras 3, without importing Keras."""
+    # In Keras 3.3, `keras.Variable` is only a subclass of the class that weights have.
+    return isinstance(x, getattr(sys.modules.get("keras.src.backend"), "Variable", ()))
 
 
 def _is_torch(x: object) -> TypeGuard["torch.Tensor"]:

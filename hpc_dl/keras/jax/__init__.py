@@ -17,6 +17,7 @@ import numpy as np
 
 from hpc_dl.comm import Op, stall
 from hpc_dl.comm.protocol import Array, FaultTolerant
+from hpc_dl.core.arrays.convert import is_keras_variable
 from hpc_dl.core.framework_variables import VISIBLE_DEVICES
 from hpc_dl.core.stopping import shutdown
 from hpc_dl.errors import LaunchError, UnsupportedError
@@ -235,7 +236,7 @@ def to_host(value: Any) -> Array:
     Raises:
         UnsupportedError: The value is being traced.
     """
-    native = value.value if isinstance(value, keras.Variable) else value
+    native = value.value if is_keras_variable(value) else value
     if any(isinstance(x, jax.core.Tracer) for x in jax.tree.leaves(native)):
         raise UnsupportedError(
             "on the JAX backend, collectives take host values and concrete arrays, but this value "

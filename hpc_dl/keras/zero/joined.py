@@ -9,9 +9,8 @@ from functools import partial
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
-import keras
-
 from hpc_dl.comm.protocol import Array
+from hpc_dl.core.arrays.convert import is_keras_variable
 from hpc_dl.core.step_clock import clock
 from hpc_dl.keras import backend
 from hpc_dl.sync.parameters import unwrap_variable
@@ -75,7 +74,7 @@ class JoinedRank:
             {k: v for k, v in vars(optimizer).items() if type(v) in (int, float) and k[0] != "_"},
         )
         rate = optimizer._learning_rate
-        rates = [rate.value] if isinstance(rate, keras.Variable) else []
+        rates = [rate.value] if is_keras_variable(rate) else []
         if backend.NAME == "torch":
             self._tell(step, *rates)
             return

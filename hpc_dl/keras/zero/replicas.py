@@ -7,6 +7,7 @@ from typing import Any
 import keras
 import numpy as np
 
+from hpc_dl.core.keras_api import step_counter
 from hpc_dl.keras import backend
 from hpc_dl.keras.server_optimizer import apply_arrays
 from hpc_dl.keras.zero.updates import ShardedUpdates
@@ -188,7 +189,7 @@ class _Copy(ShardedUpdates):
         self._weights, self._compares = _OnlyCut(owner._weights), False
         with keras.name_scope(optimizer.name):
             self.build(variables)
-        optimizer._iterations.assign(original._iterations)
+        step_counter(optimizer).assign(step_counter(original))
 
     @property
     def _ranks(self) -> int:

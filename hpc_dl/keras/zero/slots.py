@@ -3,11 +3,11 @@
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-import keras
 import numpy as np
 
 from hpc_dl.comm.protocol import Array
 from hpc_dl.core.arrays import StoredTensor, TensorShard, read_box
+from hpc_dl.core.arrays.convert import is_keras_variable
 from hpc_dl.errors import OptionError, UnsupportedError
 from hpc_dl.keras import backend
 from hpc_dl.keras.zero.weights import VariableShard
@@ -114,7 +114,7 @@ class Slots:
             if isinstance(kept, list | tuple) and len(kept) == len(parts)
             if name not in ("_variables", "_trainable_variables")
             for slot, part in zip(kept, parts, strict=True)
-            if isinstance(slot, keras.Variable)
+            if is_keras_variable(slot)
         }
         self._variables = list(self._optimizer.variables)
         self._places = {id(v): place for place, v in enumerate(self._variables)}

@@ -13,6 +13,7 @@ from hpc_dl.comm import Op
 from hpc_dl.comm.protocol import Array
 from hpc_dl.compress import Policy
 from hpc_dl.core.arrays import is_device_tensor
+from hpc_dl.core.keras_api import step_counter
 from hpc_dl.errors import HpcDlError, OptionError
 from hpc_dl.keras import backend
 from hpc_dl.keras.synchronizer import variable_names
@@ -118,7 +119,7 @@ class ShardedUpdates:
     def _build_again(self) -> None:
         """Replace the slots with new ones for this rank's current shards."""
         optimizer = self._optimizer
-        kept = {id(optimizer._iterations), id(optimizer._learning_rate)}
+        kept = {id(step_counter(optimizer)), id(optimizer._learning_rate)}
         for variable in optimizer.variables:
             if id(variable) not in kept:
                 optimizer._untrack_variable(variable)
