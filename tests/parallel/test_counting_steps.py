@@ -118,6 +118,7 @@ def test_other_gradients_delay_no_save(folder, loop):
 
 
 @pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:`torch.jit.script_method` is deprecated")
 def test_a_compiled_update_is_noticed(folder):
     model, optimizer = build(None)
     update = torch.compile(lambda: optimizer.step(), backend="eager")

@@ -218,6 +218,14 @@ def test_an_evaluation_sees_each_sample_once_even_after_break(samples):
         assert indices_of_all(loader) == list(range(samples))
 
 
+def test_an_untracked_loader_follows_the_ranks_of_an_elastic_job(monkeypatch):
+    loader = hvd.DataLoader(range(N), 8, remainder="uneven")
+    with monkeypatch.context() as patch:
+        patch.setattr("hpc_dl.world.rank", lambda: 4)
+        patch.setattr("hpc_dl.world.size", lambda: 5)
+        assert lists(loader) == [[4, 9, 14, 19]]
+
+
 def test_drop_last_gives_full_batches_on_another_world_size():
     def make(rank, size):
         return hvd.DataLoader(range(N), 2, drop_last=True, rank=rank, size=size)

@@ -8,6 +8,7 @@ import numpy as np
 import torch
 from torch.utils import data
 
+from hpc_dl import world
 from hpc_dl.data.sampling.order import check_shard
 from hpc_dl.data.sampling.sampler import Batches, ShardedSampler
 from hpc_dl.errors import OptionError
@@ -33,6 +34,7 @@ class IndexedBatches:
         """A sampler whose order is not ours. ``position`` then shards the places in its output."""
         self._custom_yields_batches = False
         self._has_default_seed = False
+        self._has_default_ranks = False
         self._idle: data.DataLoader[Any] | None = None
         """The loader that keeps the persistent workers, while no pass uses it."""
 
@@ -104,6 +106,7 @@ class IndexedBatches:
                 f"{found[0]}= needs a loader that forms the batches itself; pass batch_size, and "
                 "no sampler of your own"
             )
+        self._has_default_ranks = "rank" not in options and "rank" not in explicit
         options = with_ranks({**options, **explicit})
         if "seed" not in options:
             self._has_default_seed = True
@@ -196,6 +199,15 @@ class IndexedBatches:
             keys: list[Any] = indices if custom is None else [custom[index] for index in indices]
             yield seed, keys[0] if self._custom_yields_batches else keys
 
+    def _follow_job(self) -> None:
+        """Shard over the current ranks of an elastic job, unless a ``Checkpointer`` sees to it."""
+        sampler = self.position
+        if not self._has_default_ranks or sampler._members or not world.is_initialized():
+            return
+        if (sampler._division.rank, sampler.size) != (world.rank(), world.size()):
+            sampler._set_ranks(world.rank(), range(world.size()))
+            sampler._segment = sampler._assigned(sampler._segment, sampler._position.consumed)
+
     def read(self, loader: data.DataLoader[Any]) -> Generator[Any, None, None]:
         """Yield and count the remaining batches of the epoch."""
         sampler = self.position
@@ -204,6 +216,7 @@ class IndexedBatches:
                 f"len(dataset) has changed from {self._length} to {length}, but the loader's "
                 "epochs have a fixed length; create a new loader"
             )
+        self._follow_job()
         workers = self._idle
         self._idle = None
         if workers is None:

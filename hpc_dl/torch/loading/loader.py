@@ -350,7 +350,8 @@ class DataLoader(data.DataLoader[T_co]):
         self, members: Sequence[int], own: int, trained: Collection[int] | None = None
     ) -> None:
         """Follow the ranks of an elastic job; see ``ShardedSampler.follow_members``."""
-        self._sampler.follow_members(members, own, trained)
+        if isinstance(self._sampler, ShardedSampler):
+            self._sampler.follow_members(members, own, trained)
 
 
 def _rank() -> int:

@@ -22,6 +22,7 @@ from hpc_dl.data.sampling.state import Position
 from hpc_dl.errors import OptionError, UnsupportedError
 from hpc_dl.torch.loading.ranks import default_seed, gather, is_shared, with_ranks
 from hpc_dl.torch.loading.workers import derive_seed, seeded, torch_loader
+from hpc_dl.world.group import as_elastic
 
 log = logging.getLogger("hpc_dl")
 
@@ -57,6 +58,11 @@ class StreamBatches:
     def __init__(self, loader: data.DataLoader[Any], options: Mapping[str, Any]):
         if isinstance(loader.dataset, data.IterDataPipe):
             raise UnsupportedError("an IterDataPipe needs torch's DataLoader, which shards it")
+        if world.is_initialized() and as_elastic(world.current().comm) is not None:
+            raise UnsupportedError(
+                "an elastic job cannot redistribute an IterableDataset; use a map-style dataset, "
+                "or start the job without --elastic"
+            )
         options = with_ranks(options)
         self._rank: int = options.pop("rank")
         self.size: int = options.pop("size")
@@ -203,12 +209,6 @@ class StreamBatches:
     def use_skip_list(self, skip_list: SkipList, name: str) -> None:
         self._skip_list = skip_list
         self._name = name
-
-    def follow_members(self, *_: object) -> None:
-        raise UnsupportedError(
-            "an elastic job cannot redistribute an IterableDataset; use a map-style dataset, or "
-            "start the job without --elastic"
-        )
 
     @property
     def _layout(self) -> dict[str, int | None]:
