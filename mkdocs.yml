@@ -72,6 +72,7 @@ nav:
       - reference/slurm.md
       - reference/snapshot.md
       - reference/resuming.md
+      - reference/data-loader.md
       - reference/data-sources.md
       - reference/parallelism.md
       - reference/compression.md

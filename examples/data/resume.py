@@ -8,11 +8,11 @@ import argparse
 
 import torch
 from torch.nn.functional import cross_entropy
-from torch.utils.data import DataLoader, TensorDataset
+from torch.utils.data import TensorDataset
 
 import hpc_dl.torch as hvd
 from hpc_dl.checkpoint import Checkpointer
-from hpc_dl.data import ShardedSampler, digits
+from hpc_dl.data import digits
 
 
 def main() -> None:
@@ -30,10 +30,7 @@ def main() -> None:
     numbers = torch.arange(len(train))
     data = TensorDataset(torch.from_numpy(train.images), torch.from_numpy(train.labels), numbers)
     # 30 = 15 x 2 = 10 x 3: a step has the same images on 2 and on 3 ranks.
-    sampler = ShardedSampler(
-        len(data), hvd.rank(), hvd.size(), batch_size=30 // hvd.size(), remainder="drop"
-    )
-    loader = DataLoader(data, batch_sampler=sampler.batches, num_workers=1)
+    loader = hvd.DataLoader(data, 30 // hvd.size(), shuffle=True, num_workers=1, remainder="drop")
 
     model = torch.nn.Sequential(torch.nn.Flatten(), torch.nn.Linear(64, 10))
     model.register_buffer("trained_on", torch.zeros(len(data)))  # how often each image was used
@@ -42,20 +39,22 @@ def main() -> None:
     hvd.broadcast_parameters(model.state_dict())
 
     checkpoint = Checkpointer(options.folder)
-    with checkpoint.track(model=model, optimizer=optimizer, sampler=sampler):
+    with checkpoint.track(model=model, optimizer=optimizer, sampler=loader):
         first = step = checkpoint.restore() or 0
-        while sampler.epoch < 1 and step != options.stop_after:
-            for batch in sampler.count(loader):
+        for _ in loader.epochs(1):
+            for batch in loader:
                 images, labels, chosen = (x.to(device) for x in batch)
                 optimizer.zero_grad()
                 cross_entropy(model(images), labels).backward()
                 optimizer.step()
                 model.trained_on[hvd.allgather(chosen)] += 1
                 step += 1
-                checkpoint.step(step)
+                checkpoint.step()
                 if step == options.stop_after:
                     break
-        checkpoint.save(step)  # Closing does not save.
+            if step == options.stop_after:
+                break  # Otherwise the loader would move on to the next epoch.
+        checkpoint.save()  # Closing does not save.
 
     if hvd.rank() == 0:
         print(f"steps {first + 1} to {step} on {hvd.size()} ranks")

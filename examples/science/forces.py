@@ -10,11 +10,9 @@ import os
 
 import torch
 from potential import Potential, clusters, collate, describe, error_sums, losses
-from torch.utils.data import DataLoader
 
 import hpc_dl.torch as hvd
 from hpc_dl.checkpoint import Checkpointer
-from hpc_dl.data import ShardedSampler
 
 parser = argparse.ArgumentParser()
 parser.add_argument("--epochs", type=int, default=4)
@@ -25,20 +23,18 @@ sizing.add_argument("--budget", type=int, help="edges per rank and step, such as
 options = parser.parse_args()
 
 hvd.init()
-device, rank, size = hvd.device(), hvd.rank(), hvd.size()
+device = hvd.device()
 train, held_out = clusters(options.clusters, seed=0), clusters(100, seed=1)
 
 # Time and memory grow with the edges. Every rank knows the cost of every sample.
 costs = [sample.edges.shape[1] for sample in train]
 if options.budget is None:
-    sampler = ShardedSampler(
-        len(train), rank, size, options.batch_size, global_batch=True, remainder="drop", costs=costs
-    )
+    batching = {"batch_size": options.batch_size, "global_batch": True, "remainder": "drop"}
 else:
-    sampler = ShardedSampler(len(train), rank, size, costs=costs, budget=options.budget)
-loader = DataLoader(train, batch_sampler=sampler.batches, collate_fn=collate)
+    batching = {"budget": options.budget, "remainder": "uneven"}
+loader = hvd.DataLoader(train, shuffle=True, seed=0, collate_fn=collate, costs=costs, **batching)
 # Each held-out cluster goes to exactly one rank; DistributedSampler would repeat some.
-validation = DataLoader(held_out[rank::size], batch_size=8, collate_fn=collate)
+validation = hvd.DataLoader(held_out, batch_size=8, collate_fn=collate, remainder="uneven")
 
 torch.manual_seed(0)
 model = Potential().to(device)
@@ -59,18 +55,16 @@ def validate() -> str:
 
 
 with Checkpointer(f"{os.environ.get('HPC_DL_RUN_DIR', '.')}/checkpoints") as checkpoint:
-    checkpoint.track(model=model, optimizer=optimizer, sampler=sampler)
-    step = checkpoint.restore() or 0
-    while (epoch := sampler.epoch) < options.epochs:
-        for batch in sampler.count(loader):
+    checkpoint.track(model=model, optimizer=optimizer, sampler=loader).restore()
+    for epoch in loader.epochs(options.epochs):
+        for batch in loader:
             optimizer.zero_grad()
             loss = losses(model, batch.to(device)).mean()
             # The ranks have different numbers of clusters; the weight makes each count equally.
-            (loss * sampler.weight).backward()
+            (loss * loader.sampler.weight).backward()
             optimizer.step()
-            step += 1
-            checkpoint.step(step)
+            checkpoint.step()
         errors = validate()
-        if rank == 0:
+        if hvd.rank() == 0:
             print(f"epoch {epoch + 1}: {errors}", flush=True)
-    checkpoint.save(step)
+    checkpoint.save()
