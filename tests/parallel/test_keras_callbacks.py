@@ -220,6 +220,24 @@ def test_different_numbers_of_batches_are_an_error_before_the_first(rows):
         net.fit(x, y, batch_size=6, verbose=0, callbacks=[callback])
 
 
+@pytest.mark.slow
+def test_the_advice_for_unequal_shards_lasts_several_epochs(rows):
+    if hvd.size() == 1 or keras.backend.backend() != "tensorflow":
+        pytest.skip("needs tf.data on several ranks")
+    import tensorflow as tf
+
+    net = model()
+    net.compile(hvd.DistributedOptimizer(keras.optimizers.SGD(0.1)), "mse")
+    data = tf.data.Dataset.from_tensor_slices(batch(0, 6 * (2 + hvd.rank()))).batch(6)
+    callbacks = [hvd.callbacks.BroadcastGlobalVariablesCallback(0)]
+    options = {"epochs": 3, "verbose": 0, "shuffle": False, "callbacks": callbacks}
+    with pytest.raises(MismatchError, match=r"take\(2\).*repeat\(\) with steps_per_epoch=2"):
+        net.fit(data, **options)
+    net.fit(data.take(2), **options)
+    net.fit(data.repeat(), steps_per_epoch=2, **options)
+    assert int(net.optimizer.iterations) == 12
+
+
 def test_errors_in_a_step_are_those_of_this_package(rows):
     """On TensorFlow they are raised in a graph."""
     if hvd.size() == 1:

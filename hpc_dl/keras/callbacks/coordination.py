@@ -281,9 +281,9 @@ class FitCoordinator(Callback):
             ranks, least, most = self._process_set.ranks, batches.argmin(), batches.argmax()
             raise MismatchError(
                 f"in {when} rank {ranks[least]} has {batches[least]:.0f} batches and rank "
-                f"{ranks[most]} has {batches[most]:.0f}: pass "
-                f"steps_per_epoch={batches[least]:.0f} to model.fit(), or give the ranks equal "
-                "shares of the data (hpc_dl.data.ShardedSampler)"
+                f"{ranks[most]} has {batches[most]:.0f}: give the ranks equally many samples. "
+                f"For a batched tf.data.Dataset, pass data.take({batches[least]:.0f}) to fit(), or "
+                f"data.repeat() with steps_per_epoch={batches[least]:.0f}"
             )
 
     def _compare_weights(self, when: str) -> None:
