@@ -27,6 +27,7 @@ from hpc_dl.checkpoint.rehearsal.verdict import (
     Verdict,
     judge,
     other_omissions,
+    step_name,
 )
 from hpc_dl.cli.options import as_horovod_option
 from hpc_dl.core.launcher_env import AS_HOROVOD, REHEARSAL, RUN_DIR, TRACKERS
@@ -82,19 +83,23 @@ def command(
 ) -> None:
     """Test that a script resumes exactly from its checkpoints.
 
-    The script trains briefly and saves on the way. It is then started again from a checkpoint in
-    the middle, and the tracked state is compared after every step. The script needs a Checkpointer,
-    or the CheckpointCallback for Keras, Lightning or Transformers.
+    The script trains briefly and saves on the way. It is then started again from the middle and
+    from the first step of each stage; stages after the second count as one. The tracked state and
+    the batches are compared after every step. The script needs a Checkpointer, or the
+    CheckpointCallback for Keras, Lightning or Transformers.
 
     Checkpoints go to a temporary directory, and yours are not read. The script's own output is
-    written as usual, in each of up to three starts.
+    written as usual, in every start.
 
     The exit code is 0 if the resume is exact, 1 if it is not, and 2 if the test could not tell.
 
-    After a difference, the script is resumed a second time. If the two resumes differ from each
-    other too, as with nondeterministic GPU kernels, only a difference that is a hundred times
-    larger counts as lost state. All starts have the same number of ranks. The loss statistics of
-    the bundled jobs are not compared.
+    A first difference counts as rounding, with exit code 2, if it is below 1e-5 of the values and
+    1% of their change in that step. Sizes are estimated from random projections.
+
+    After a difference, the resume is repeated. If the two resumes differ from each other too, as
+    with nondeterministic GPU kernels, only a difference that is a hundred times larger counts as
+    lost state. All starts have the same number of ranks. The state of tf.data iterators and the
+    loss statistics of the bundled jobs are not compared.
 
     Weights are compared between ranks only for a Checkpointer or Keras, without sharding or a
     strategy. In PyTorch, a common seed goes unnoticed if one rank draws extra random numbers before
@@ -166,17 +171,16 @@ def _rehearse(request: Request, plan: Plan, root: Path) -> Verdict:
             f"The script ends too soon: it reported {plural(total, 'step')}, and none after a "
             "save. Let it train for longer, and call checkpoint.step() after each step."
         )
-    saved = next((count for count in usable if 2 * count > total), usable[-1])
-    # One more step shows whether the resumed script ends where the first one did.
-    rest = Plan(total - saved + (0 if first[0].was_stopped else 1), [])
 
-    def resume() -> list[Record]:
-        _announce(f"resuming from step {first[0].steps[saved - 1].number}")
+    def resume(saved: int) -> list[Record]:
+        _announce(f"resuming from {step_name(first[0].steps[saved - 1])}")
+        # One more step shows whether the resumed script ends where the first one did.
+        rest = Plan(total - saved + (0 if first[0].was_stopped else 1), [])
         shutil.rmtree(root / RUN)
         copy_run(copies[saved], root / RUN)
         return _start(request, rest, Path(tempfile.mkdtemp(dir=root)), "The resumed script")
 
-    code, lines = judge(first, saved, resume)
+    code, lines = judge(first, usable, resume)
     return Verdict(code, lines + [f"Warning: {text}" for text in other_omissions(first)])
 
 

@@ -1,5 +1,8 @@
 """Scripts that resume exactly, unless their arguments name an omission."""
 
+import re
+from pathlib import Path
+
 TORCH = """
 import copy, sys, time
 import numpy as np, torch
@@ -144,3 +147,23 @@ args = TrainingArguments("checkpoints", per_device_train_batch_size=4, use_cpu=T
 trainer = Trainer(Model(4, 1), args, train_dataset=data, callbacks=[CheckpointCallback()])
 trainer.train(resume_from_checkpoint=last_checkpoint("checkpoints"))
 """
+
+_IMAGES = """
+import keras, numpy as np, tensorflow as tf
+import hpc_dl.keras as hvd
+
+hvd.init()
+images = np.random.default_rng(0).random((96 * hvd.size() + 1, 4, 4, 1), "float32")
+labels = images.sum((1, 2))
+loss = keras.losses.MeanSquaredError()
+epochs = 3
+
+def build_model():
+    layers = [keras.layers.RandomFlip(), keras.layers.Flatten(), keras.layers.Dense(1)]
+    return keras.Sequential([keras.Input((4, 4, 1)), *layers])
+"""
+_GUIDE = (Path(__file__).parents[2] / "docs/keras.md").read_text().partition("## tf.data")[2]
+_PIPELINE, _FIT, _LOOP = re.findall(r"```text\n(.*?)```", _GUIDE, re.DOTALL)[:3]
+#: The recipe of the manual, in ``fit`` and in a custom loop.
+TF_DATA_FIT = _IMAGES + _PIPELINE + _FIT
+TF_DATA_LOOP = _IMAGES + _PIPELINE + _LOOP

@@ -1,7 +1,8 @@
 """The test of `hpc-dl rehearse`: does a script continue from a checkpoint as it would have?
 
 On each rank, `recorder` writes `fingerprints` of the tracked state after every step, and of the
-objects that `heap` finds. The command passes these `records` to `verdict`.
+objects that `heap` finds, together with hashes of the `batches`. The command passes these `records`
+to `verdict`, which makes the `comparison` and chooses the `advice`.
 """
 
 import os

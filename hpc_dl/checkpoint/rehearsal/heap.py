@@ -3,6 +3,7 @@
 import gc
 import sys
 import traceback
+import weakref
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
@@ -13,6 +14,15 @@ from hpc_dl.checkpoint.rehearsal.records import Untracked
 from hpc_dl.checkpoint.snapshot import backend_tensor
 from hpc_dl.core.keras_api import optimizer_variables
 from hpc_dl.errors import CheckpointError
+
+#: The schedulers that have been found in a tracked state, by their ID.
+_saved_schedulers = weakref.WeakValueDictionary[int, object]()
+
+
+def has_data_parallel() -> bool:
+    """Return whether the script has a ``torch.nn.DataParallel``."""
+    kind = getattr(sys.modules.get("torch.nn"), "DataParallel", None)
+    return kind is not None and any(issubclass(type(x), kind) for x in gc.get_objects())
 
 
 def find_untracked(objects: list[object], values: list[tuple[str, object]]) -> list[Untracked]:
@@ -34,6 +44,12 @@ def _search(objects: list[object], values: list[tuple[str, object]]) -> list[Unt
     schedulers = {id(x) for x in things if {"last_epoch", "optimizer"} <= vars(x).keys()}
     if len(schedulers) <= sum(path.endswith("/last_epoch") for path, _ in values):
         tracked |= schedulers
+    saved = [x for x in things if id(x) in schedulers and id(x) in tracked]
+    while saved:
+        scheduler = saved.pop()
+        tracked.add(id(scheduler))
+        _saved_schedulers[id(scheduler)] = scheduler
+        saved += getattr(scheduler, "_schedulers", ())  # A SequentialLR saves its parts.
     others = [(x, _values_of(x)) for x in things if id(x) not in tracked]
     found, names = [], _variable_names()
     # A model comes before its layers, which then have nothing left to report.
@@ -44,7 +60,8 @@ def _search(objects: list[object], values: list[tuple[str, object]]) -> list[Unt
             known.update(address for x in own for address in _addresses(x))
             digest = fingerprint([fingerprint(x).text for x in own]).text
             name, kind = names.get(id(thing), ""), type(thing).__name__
-            found.append(Untracked(id(thing), name, kind, digest, is_scheduler))
+            may_step = is_scheduler and id(thing) not in _saved_schedulers
+            found.append(Untracked(id(thing), name, kind, digest, may_step))
     return found
 
 

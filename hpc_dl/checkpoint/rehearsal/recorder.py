@@ -4,16 +4,21 @@ import functools
 import json
 import os
 import shutil
+import sys
 import time
 import weakref
 from pathlib import Path
 
 from hpc_dl.checkpoint.coordination import all_maxima, job_group
-from hpc_dl.checkpoint.rehearsal.fingerprints import fingerprint, leaves
-from hpc_dl.checkpoint.rehearsal.heap import find_untracked
+from hpc_dl.checkpoint.format.tree import OF_RANK
+from hpc_dl.checkpoint.rehearsal.batches import BatchLog, digest_of
+from hpc_dl.checkpoint.rehearsal.fingerprints import exemptions, fingerprint, leaves
+from hpc_dl.checkpoint.rehearsal.heap import find_untracked, has_data_parallel
 from hpc_dl.checkpoint.rehearsal.records import (
     PLAN,
+    RESUMED_STAGES,
     RUN,
+    Loop,
     Plan,
     Step,
     copy_run,
@@ -24,7 +29,19 @@ from hpc_dl.checkpoint.tracked import TrackedObjects
 from hpc_dl.core import omissions
 from hpc_dl.core.arrays import TensorShard
 from hpc_dl.errors import Interrupted
+from hpc_dl.health.instrumentation import observed, watch_loaders
 from hpc_dl.world import current, is_initialized
+
+_DATA_PARALLEL = (
+    "the script has an nn.DataParallel. It does nothing on CPUs, but on a node with several GPUs "
+    "it makes each rank use those of the others, or fails. Remove it, and call "
+    "model.to(hvd.device())"
+)
+_ITERATOR = (
+    "a tf.data iterator is tracked. If repeat() follows prefetch() or a parallel map(), TensorFlow "
+    "can lose its seeds in a save near the end of an epoch, which a rehearsal may miss. Put "
+    "repeat() directly after shuffle()"
+)
 
 
 class Recorder:
@@ -38,6 +55,17 @@ class Recorder:
         self._number = 0
         self._reported: set[str] = set()
         self._tracked = weakref.WeakSet[TrackedObjects]()
+        self._owners = weakref.WeakSet[object]()
+        self._stage = 0
+        self._earlier_steps = 0
+        """The steps before the stage from which `Plan.saves` counts."""
+        self._batches = BatchLog()
+        observed.on_batch = self._batches.add_loaded
+        watch_loaders()
+        self.schedulers: list[object] = []
+        """The learning rate schedulers that the running trainer saves."""
+        self.replays_all = False
+        """Set by a trainer; see `Data.replays_all`."""
         self.has_steps = False
         """Whether the script reports its steps. Until it does, each of its saves counts as one."""
         self.save_is_due = False
@@ -53,6 +81,10 @@ class Recorder:
         """Count a checkpointer's objects as tracked, even if another one reports the steps."""
         self._tracked.add(tracked)
 
+    def batch(self, batch: object) -> None:
+        """Record a batch that a trainer is about to train on."""
+        self._batches.add(digest_of(batch))
+
     def step(self, owner: object, number: int, state: object) -> Interrupted | None:
         """Record the state of ``owner`` after a step. Collective: every rank must call it.
 
@@ -62,20 +94,37 @@ class Recorder:
         if not self.has_steps and owner is self._owner and number == self._number:
             return None  # A final save repeats that of the last epoch.
         plan = self._plan
-        self._owner, self._number, self._count = owner, number, self._count + 1
+        begins_stage = self.has_steps and owner not in self._owners
+        if begins_stage:
+            self._begin_stage(owner)
+        exempt = None
+        if isinstance(owner, TrackedObjects):
+            self.watch(owner)  # Two checkpointers may take turns.
+            exempt = exemptions(owner)
+        self._owner = owner
+        self._number = number
+        self._count += 1
         self._began = self._began or time.monotonic()
         is_last = self._count >= plan.steps
-        if self._count in plan.saves:
+        if self._count - self._earlier_steps in plan.saves:
             self.save_is_due = True
             (seconds,) = all_maxima(job_group(), "rehearsal", [time.monotonic() - self._began])
             is_last |= self._count > 1 and plan.seconds is not None and seconds > plan.seconds
-        values, untracked = list(leaves(state)), None
+        values = list(leaves(state, exempt))
+        objects = [thing for tracked in self._tracked for thing in tracked.objects()]
+        is_first = begins_stage or self._count == 1
+        if is_first and plan.saves:
+            _warn_of_hidden_faults(objects)
+        untracked = None
         # The first step after a save is the one with which a resumed start begins.
-        if is_last or self._count == 1 or self._count - 1 in saved_runs(self._folder):
-            objects = [thing for tracked in self._tracked for thing in tracked.objects()]
-            untracked = find_untracked(objects, values)
+        if is_last or is_first or self._count - 1 in saved_runs(self._folder):
+            untracked = find_untracked(objects + self.schedulers, values)
         fingerprints = {path: fingerprint(x) for path, x in values}
-        self._write("step", Step(number, fingerprints, untracked, _weights(owner, values)))
+        weights = _weights(owner, values)
+        data = self._batches.end_step(objects)._replace(replays_all=self.replays_all)
+        self.replays_all = False
+        loop = _loop(owner, values)
+        self._write("step", Step(number, fingerprints, untracked, weights, data, loop, self._stage))
         for message, kind in omissions.reported.items():
             if message not in self._reported:
                 self._reported.add(message)
@@ -85,22 +134,59 @@ class Recorder:
         self._write("stopped", None)
         return Interrupted(f"the rehearsal ends this start after step {number}")
 
+    def _begin_stage(self, owner: object) -> None:
+        """Begin the series of saves again for a new checkpointer or trainer."""
+        for earlier in self._owners:  # Its checkpoints lack whatever changes from now on.
+            if isinstance(earlier, TrackedObjects):
+                self._tracked.discard(earlier)
+        self._owners.add(owner)
+        self._stage += 1
+        if self._stage <= RESUMED_STAGES:
+            self._earlier_steps = self._count
+
     def saved(self, owner: object) -> None:
         """Keep a copy of the checkpoints if this save was due. Collective."""
         # A second checkpointer may keep only the best model.
         if not self.save_is_due or owner is not self._owner:
             return
-        self.save_is_due, comm = False, job_group().comm
+        self.save_is_due = False
+        comm = job_group().comm
         comm.barrier()
         if comm.rank == 0:
-            for count, copy in sorted(saved_runs(self._folder).items())[:-1]:
-                if 2 * count <= self._count:  # The resume begins in the second half.
-                    shutil.rmtree(copy)
+            # A stage is resumed from its first copy, and from one in its second half.
+            copies = saved_runs(self._folder)
+            for count in sorted(x for x in copies if x > self._earlier_steps)[1:-1]:
+                if 2 * count <= self._earlier_steps + self._count:
+                    shutil.rmtree(copies[count])
             copy_run(self._run, self._folder / str(self._count))
         comm.barrier()
 
     def _write(self, kind: str, value: object) -> None:
         write_event(self._folder, job_group().comm.rank, kind, value)
+
+
+def _warn_of_hidden_faults(tracked: list[object]) -> None:
+    """Name what can fail in a real job although the rehearsal passes."""
+    rank = job_group().comm.rank
+    if has_data_parallel():
+        omissions.warn_of_omission("devices", _DATA_PARALLEL, rank)
+    tf = sys.modules.get("tensorflow")
+    if tf and any(isinstance(x, tf.data.Iterator | tf.data.NumpyIterator) for x in tracked):
+        omissions.warn_of_omission("iterator", _ITERATOR, rank)
+
+
+def _loop(owner: object, values: list[tuple[str, object]]) -> Loop:
+    """Return the kind of loop that has reported a state."""
+    if not isinstance(owner, TrackedObjects):
+        return Loop.TRANSFORMERS
+    if any("/fit/callbacks" in path for path, _ in values):
+        return Loop.KERAS
+    if any(path.startswith("trainer/lightning/") for path, _ in values):
+        return Loop.LIGHTNING
+    # Either framework may be imported only for its logger or its communicator.
+    tensor = getattr(sys.modules.get("torch"), "Tensor", ())
+    on_torch = any(isinstance(x, tensor) for path, x in values if not path.startswith(OF_RANK))
+    return Loop.TENSORFLOW if "tensorflow" in sys.modules and not on_torch else Loop.TORCH
 
 
 def _weights(owner: object, values: list[tuple[str, object]]) -> dict[str, bool]:

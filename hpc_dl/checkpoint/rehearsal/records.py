@@ -3,8 +3,10 @@
 import json
 import os
 import shutil
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from enum import StrEnum, auto
 from pathlib import Path
 from typing import NamedTuple
 
@@ -13,6 +15,18 @@ PLAN = "plan.json"
 RUN = "run"
 #: Larger files are a checkpoint's tensors, which never change, so copies can be hard links.
 _LARGEST_COPY = 1 << 20
+#: This many stages are tested separately. A script may call ``fit`` for each epoch.
+RESUMED_STAGES = 3
+
+
+class Loop(StrEnum):
+    """The kind of a training loop: a script's own, or that of a trainer."""
+
+    TORCH = auto()
+    TENSORFLOW = auto()
+    KERAS = auto()
+    LIGHTNING = auto()
+    TRANSFORMERS = auto()
 
 
 class Plan(NamedTuple):
@@ -21,7 +35,7 @@ class Plan(NamedTuple):
     steps: int
     """Stop after this many steps."""
     saves: list[int]
-    """Save after each of these steps, and keep a copy of the run directory."""
+    """Save after each of these steps of a stage, and keep a copy of the run directory."""
     seconds: float | None = None
     """Stop at the next save once training has taken this long."""
 
@@ -31,8 +45,24 @@ class Fingerprint(NamedTuple):
 
     text: str
     """The value itself if it is short, or else its hash."""
-    sample: list[float] | None = None
-    """A few elements of a tensor, to measure a difference. None for other values."""
+    is_tensor: bool = False
+    sketch: list[float] | None = None
+    """Random projections of its floating-point numbers, if any, to measure a difference."""
+    norm: float = 0.0
+
+
+class Data(NamedTuple):
+    """The batches of a step, and what is known of their loaders."""
+
+    batches: Sequence[str] = ()
+    """Their hashes. It is empty if they were not seen, or could not be read."""
+    has_workers: bool = False
+    generators: Sequence[str] = ()
+    """The names of the generators in the datasets that no checkpoint restores."""
+    is_seeded: bool = False
+    """Whether the script tracks an ``hvd.DataLoader``, which seeds each batch."""
+    replays_all: bool = False
+    """Whether a resume here reads all earlier batches again, unlike one in a later epoch."""
 
 
 class Untracked(NamedTuple):
@@ -43,6 +73,7 @@ class Untracked(NamedTuple):
     kind: str
     digest: str
     is_scheduler: bool
+    """Whether it is a scheduler that no earlier stage has tracked."""
 
 
 class Step(NamedTuple):
@@ -55,6 +86,10 @@ class Step(NamedTuple):
     """None if the heap was not searched after this step."""
     weights: dict[str, bool]
     """The paths of the trainable parameters, and whether each should be equal on all ranks."""
+    data: Data = Data()
+    loop: Loop = Loop.TORCH
+    stage: int = 0
+    """The number of checkpointers or fits that have reported steps; 0 if the script only saves."""
 
 
 @dataclass
@@ -82,10 +117,11 @@ def read_record(folder: Path, rank: int) -> Record:
         # A rank that was killed may have left half a line.
         for kind, value in (json.loads(line) for line in file if line.endswith("\n")):
             if kind == "step":
-                number, state, found, weights = value
+                number, state, found, weights, data, loop, stage = value
                 state = {path: Fingerprint(*x) for path, x in state.items()}
                 untracked = found and [Untracked(*x) for x in found]
-                record.steps.append(Step(number, state, untracked, weights))
+                step = Step(number, state, untracked, weights, Data(*data), Loop(loop), stage)
+                record.steps.append(step)
             elif kind == "directory":
                 record.directories.append(value)
             elif kind == "warning":

@@ -20,6 +20,7 @@ import numpy as np
 import xxhash
 
 from hpc_dl.checkpoint.parts import generators
+from hpc_dl.checkpoint.rehearsal import current_rehearsal
 from hpc_dl.core.keras_api import is_keras2, steps_per_execution
 from hpc_dl.keras import backend
 from hpc_dl.world import is_initialized, rank
@@ -83,15 +84,23 @@ class DataPosition:
         """Record the RNG states. Call this just before an epoch is read."""
         self._generators = _data_generators()
 
-    def record_batch(self, epoch: int) -> None:
-        """Record the next batch, which is the first of ``epoch``."""
-        model, train = self._model, self._model.train_function
+    def record_batch(self, epoch: int, is_first: bool) -> None:
+        """Record the next batch if it is the first of ``epoch``, or if this is a rehearsal."""
+        rehearsal = current_rehearsal()
+        if not is_first and rehearsal is None:
+            return
+        model = self._model
+        train = model.train_function
 
         def record_and_train(*arguments: Any) -> Any:
             model.train_function = train
             batch, data = self._peek(arguments[-1])  # On JAX, the state comes first.
-            first = dict(itertools.islice(self._digests.items(), 1))
-            self._digests = {**first, epoch: None if batch is None else _digest(batch)}
+            digest = None if batch is None else _digest(batch)
+            if is_first:
+                first = dict(itertools.islice(self._digests.items(), 1))
+                self._digests = {**first, epoch: digest}
+            if rehearsal is not None and digest is not None:
+                rehearsal.batch(digest)
             return train(*arguments[:-1], data)
 
         model.train_function = record_and_train

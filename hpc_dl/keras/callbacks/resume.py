@@ -279,8 +279,7 @@ class ResumableFit:
             callbacks(batch, logs)
             if self._checkpoint.skips(self._position.step + 1):
                 skip_next_batch(self._model, self._losses.skip())
-            if batch == 0:
-                self._data.record_batch(self._position.epoch)
+            self._data.record_batch(self._position.epoch, is_first=batch == 0)
 
     def _on_train_batch_end(self, callbacks: Hook, batch: int, logs: Logs = None) -> None:
         """Count the batches up to ``batch``, which may exceed the length of the epoch."""
@@ -294,6 +293,10 @@ class ResumableFit:
             if done >= position.batch:
                 self._continue_epoch()
             return
+        if (rehearsal := current_rehearsal()) is not None and not position.lengths:
+            may_have_state = self._arrays is None and not self._data.is_stream
+            has_more_epochs = position.epoch + 1 < self._callbacks.params["epochs"]
+            rehearsal.replays_all = may_have_state and has_more_epochs
         position.step += done - position.batch
         position.batch, position.logs = done, logs or {}
         self._has_trained, self._is_step_due, self._is_saved = True, True, False
@@ -502,7 +505,8 @@ class ResumableFit:
                 "the order of the batches is not reproducible, so this run will differ from an "
                 "uninterrupted one"
                 + (", and its stream of batches starts over" if self._data.is_stream else "")
-                + ". An exact resume needs seeded data, the same number of ranks and "
+                + ". An exact resume needs seeded data, only stateless random operations in "
+                "Dataset.map, the same number of ranks and "
                 f"replay_batches=True. If another fit() has saved the checkpoint, {_OWN_DIRECTORY}"
             )
 

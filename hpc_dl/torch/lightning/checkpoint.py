@@ -6,6 +6,7 @@ callback wraps a few methods of the Trainer's loops while ``fit`` runs.
 """
 
 import logging
+import math
 import os
 from collections.abc import Callable
 from contextlib import suppress
@@ -13,7 +14,9 @@ from typing import Any
 
 import hpc_dl.torch as hvd
 from hpc_dl.checkpoint import Checkpointer
+from hpc_dl.checkpoint.rehearsal import current_rehearsal
 from hpc_dl.checkpoint.rollback import RolledBack
+from hpc_dl.checkpoint.stages import check_stage, end_stage
 from hpc_dl.core.skip_list import CountedBatch, Span
 from hpc_dl.errors import CheckpointError, LaunchError, UnsupportedError
 from hpc_dl.torch.lightning.package import Callback, is_a
@@ -36,6 +39,10 @@ class CheckpointCallback(Callback):
     Lightning reads an ``IterableDataset`` again up to the saved batch, unless its loader has a
     ``state_dict``. A ``ckpt_path`` that you pass to Lightning's ``fit`` applies to the first start
     only.
+
+    A directory holds one run, so give each stage or fold its own. A second Trainer in the same
+    directory continues the first, with a warning, or raises ``CheckpointError`` if it has the same
+    module and no higher limit.
     """
 
     def __init__(
@@ -77,8 +84,16 @@ class CheckpointCallback(Callback):
                 f"devices={hvd.local_size()}, num_nodes={hvd.cross_size()}, or strategy='hpc_dl'"
             )
         checkpoint = Checkpointer(self._directory, **self._options)
-        self._fit = _CheckpointedFit(trainer, self, checkpoint, self._replay)
+        self._fit = _CheckpointedFit(trainer, self, checkpoint, self._replay, self._directory)
         self._fit.start()
+
+    def on_train_batch_start(
+        self, trainer: Any, pl_module: Any, batch: object, batch_idx: int
+    ) -> None:
+        """Show the batch to ``hpc-dl rehearse``."""
+        if (rehearsal := current_rehearsal()) is not None:
+            rehearsal.batch(batch)
+            rehearsal.schedulers = [x.scheduler for x in trainer.lr_scheduler_configs]
 
     def on_train_batch_end(
         self,
@@ -115,8 +130,19 @@ class CheckpointCallback(Callback):
 class _CheckpointedFit:
     """Connects one call of ``Trainer.fit`` to a `Checkpointer`."""
 
-    def __init__(self, trainer: Any, callback: Any, checkpoint: Checkpointer, replay: bool):
-        self._trainer, self._checkpoint = trainer, checkpoint
+    def __init__(
+        self,
+        trainer: Any,
+        callback: Any,
+        checkpoint: Checkpointer,
+        replay: bool,
+        directory: str | os.PathLike[str],
+    ):
+        self._trainer = trainer
+        self._checkpoint = checkpoint
+        self._directory = directory
+        # A Trainer that has fitted before would continue without the callback, too.
+        self._may_be_new_stage = trainer.global_step == 0
         self._part = TrainerPart(trainer, replay)
         # The learning rate and batch size finders remove the callbacks during their trials.
         self._patches = Patches(lambda: callback in trainer.callbacks)
@@ -177,12 +203,28 @@ class _CheckpointedFit:
         self._loss = loss if self._loss is None else self._loss + loss
 
     def _start_training(self, original: Callable[[], None]) -> None:
+        saved = self._part.saved.get("lightning", {})
+        max_epochs, _ = self._limits()
+        if saved.get("epoch", 0) > max_epochs:  # Lightning refuses this, but cannot say why.
+            self._step = saved["global_step"]
+            self._check_stage(is_finished=True)
         self._part.start_training(original)
         self._step, self._loss = self._trainer.global_step, None
         if not self._has_trained:  # The checkpoint was read before the strategy set up the model.
             self._checkpoint.remember_unsaved(self._step)
 
+    def _limits(self) -> list[float]:
+        limits = self._trainer.max_epochs, self._trainer.max_steps
+        return [math.inf if limit in (None, -1) else limit for limit in limits]
+
+    def _check_stage(self, is_finished: bool) -> None:
+        if self._may_be_new_stage:
+            self._may_be_new_stage = False
+            module = self._trainer.lightning_module
+            check_stage(self._directory, module, self._limits(), self._step, is_finished)
+
     def _start_epoch(self, original: Callable[[], None]) -> None:
+        self._check_stage(is_finished=False)
         self._report_step(between_epochs=True)
         if self._part.saved:
             self._part.repeat_epoch_hooks(original)
@@ -252,6 +294,7 @@ class _CheckpointedFit:
 
     def _end_training(self, original: Callable[[], None]) -> None:
         """Save before the ``on_train_end`` hooks, which run again if the command is repeated."""
+        self._check_stage(is_finished=True)
         if self._part.saved:  # The limit was lowered, so the interrupted epoch does not continue.
             self._part.abandon_epoch()
         if self._has_trained:
@@ -260,6 +303,7 @@ class _CheckpointedFit:
                 self._checkpoint.check(self._trainer.global_step, self._loss)
             self._checkpoint.save(self._trainer.global_step)
         self._checkpoint.close()
+        end_stage(self._directory, self._trainer.lightning_module, self._limits())
         original()
 
     def close(self, error: BaseException | None) -> None:

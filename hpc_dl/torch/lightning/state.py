@@ -89,6 +89,12 @@ class TrainerPart:
     `restore_epoch` apply it as the Trainer reaches the respective point.
     """
 
+    #: A rehearsal skips the notes on how to resume, which differ between a first and a later start.
+    _not_compared = (
+        "loaders|metrics|attributes"
+        "|lightning/(loops|hyper_parameters|callbacks/(ModelCheckpoint|Timer).*)"
+    )
+
     def __init__(self, trainer: Any, replay: bool = False):
         self._trainer, self._connector = trainer, trainer._checkpoint_connector
         self._loop = trainer.fit_loop

@@ -30,6 +30,7 @@ from hpc_dl.checkpoint.rollback import (
     meet_after_error,
 )
 from hpc_dl.checkpoint.save_scheduler import Interval, SaveScheduler
+from hpc_dl.checkpoint.stages import check_stage, end_stage
 from hpc_dl.checkpoint.stop import Reason, StopWatcher, exit_after_save
 from hpc_dl.checkpoint.unsaved_state import UnsavedState
 from hpc_dl.core.launcher_env import find_deadline, real_path
@@ -149,6 +150,8 @@ class CheckpointCallback(TrainerCallback):
         Raises:
             OptionError: The Trainer's checkpoints would not suffice to resume, or the ranks do not
                 train together.
+            CheckpointError: The script has already trained this model in the same ``output_dir``,
+                and no step is left.
         """
         trainer, checkpoint = running_trainer()
         if move_to_end(trainer, self):  # to see what the other callbacks decide
@@ -156,6 +159,10 @@ class CheckpointCallback(TrainerCallback):
         hvd.init()
         _check_arguments(args)
         _prepare_rehearsal(args, checkpoint)
+        if not self._is_rewinding:
+            folder = checkpoint_folder(trainer).parent  # Each trial of a search has its own.
+            is_finished = state.global_step >= state.max_steps
+            check_stage(folder, trainer.model, [state.max_steps], state.global_step, is_finished)
         self._trainer, self._reason = trainer, None
         self._is_stopping = self._is_save_deferred = self._is_save_requested = False
         self._save_strategy, self._scheduled_save = args.save_strategy, state.global_step
@@ -250,7 +257,11 @@ class CheckpointCallback(TrainerCallback):
         if (rehearsal := current_rehearsal()) is not None:
             names = ("model", "optimizer", "lr_scheduler")
             states = {name: getattr(self._trainer, name).state_dict() for name in names}
-            if (end := rehearsal.step(self, state.global_step, {"Trainer": states})) is not None:
+            scheduler = self._trainer.lr_scheduler  # Accelerate may have wrapped it.
+            rehearsal.schedulers = [getattr(scheduler, "scheduler", scheduler)]
+            rehearsal.has_steps = True
+            end = rehearsal.step(self._trainer, state.global_step, {"Trainer": states})
+            if end is not None:
                 hvd.barrier()  # The first rank that leaves may end the others.
                 raise end
             self._is_save_requested |= rehearsal.save_is_due
@@ -376,7 +387,7 @@ class CheckpointCallback(TrainerCallback):
             self._watcher.postpone_save_requests(self._save_seconds)
         args.save_strategy = self._save_strategy
         if (rehearsal := current_rehearsal()) is not None:
-            rehearsal.saved(self)
+            rehearsal.saved(self._trainer)
         if not self._is_stopping or control.should_training_stop:  # Early stopping ends it anyway.
             return
         is_best = state.best_model_checkpoint == str(checkpoint) and args.save_strategy != "best"
@@ -412,6 +423,7 @@ class CheckpointCallback(TrainerCallback):
         self._run.release()
         self._release_trainer()
         self._resumption = None
+        end_stage(checkpoint_folder(self._trainer).parent, self._trainer.model, [state.max_steps])
         if not args.load_best_model_at_end:  # which has replaced the parameters
             self._monitor.agree(state.global_step)
 

@@ -9,6 +9,7 @@ from typing import Any
 
 import torch
 
+from hpc_dl.checkpoint.rehearsal import current_rehearsal
 from hpc_dl.core.compiled_names import uncompiled
 from hpc_dl.torch.patches import with_attribute
 from hpc_dl.torch.transformers.adapters import save_trained
@@ -35,6 +36,8 @@ class TrainerSteps:
         self._last = torch.zeros((), device=trainer.args.device)
 
     def _training_step(self, *args: Any, **kwargs: Any) -> torch.Tensor:
+        if (rehearsal := current_rehearsal()) is not None:
+            rehearsal.batch([args[1:], kwargs])  # The first argument is the model.
         loss = self._train(*args, **kwargs)
         self._last = loss.detach()
         self._loss = self._last if self._loss is None else self._loss + self._last

@@ -86,6 +86,17 @@ def test_keras_resumes_exactly_on_one_rank(rehearse):
     rehearse(scripts.KERAS, 0, "--ranks=1", KERAS_BACKEND="tensorflow")
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["TF_DATA_FIT", "TF_DATA_LOOP"])
+def test_the_recipe_for_tf_data_resumes_exactly(rehearse, name):
+    check = """
+seen = np.concatenate(hvd.allgather_object(np.concatenate([y for _, y in dataset(0)])))
+assert len(seen) == len(np.unique(seen)) == len(images) - 1
+"""
+    output = rehearse(getattr(scripts, name) + check, 0, KERAS_BACKEND="tensorflow")
+    assert "Warning:" not in output
+
+
 def test_a_script_that_fails_or_hangs_is_undecided(rehearse):
     output = rehearse("1 / 0", 2)
     assert "ZeroDivisionError" in output

@@ -1,57 +1,23 @@
 """The verdicts of `hpc-dl rehearse`, with each start running as one rank in this process."""
 
-import gc
+import functools
 import os
-import sys
-from unittest import mock
 
+import numpy as np
 import pytest
-from click.testing import CliRunner
+from local_rehearsal import prepare, rehearse_here
 from rehearsed_scripts import TORCH
 
-import hpc_dl.torch as hvd
-from hpc_dl.checkpoint.rehearsal.fingerprints import leaves
+from hpc_dl.checkpoint.rehearsal.fingerprints import fingerprint, leaves
 from hpc_dl.checkpoint.rehearsal.records import Fingerprint, Record, Step
 from hpc_dl.checkpoint.rehearsal.verdict import judge
 from hpc_dl.cli import rehearse as cli
-from hpc_dl.core import omissions
-from hpc_dl.errors import HpcDlError, Interrupted
-from hpc_dl.launch.driver.job_result import JobResult
-
-
-def start_here(request, *_):
-    omissions.reported.clear()
-    with (
-        mock.patch.dict(os.environ, request.environment, HPC_DL_COMM="serial"),
-        mock.patch.object(sys, "argv", [request.script, *request.arguments]),
-        mock.patch.object(Interrupted, "raised", False),
-    ):
-        try:
-            exec(TORCH, {"__name__": "__main__"})
-        except Interrupted:
-            return JobResult(75)
-        except HpcDlError as error:
-            return JobResult(1, str(error), error="Traceback")
-        finally:
-            hvd.shutdown()
-    return JobResult(0)
 
 
 @pytest.fixture
 def rehearse(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(cli, "launch_with_restarts", start_here)
-    monkeypatch.setattr("hpc_dl.checkpoint.stop.SIGNALS", ())  # A stop leaves their handlers.
-    (tmp_path / "train.py").touch()
-    gc.collect()
-    gc.freeze()  # The models of other tests are not the script's.
-
-    def run(words):
-        arguments = ["-n", "1", "train.py", *words.split()]
-        done = CliRunner().invoke(cli.command, arguments, catch_exceptions=False)
-        return done.exit_code, done.stdout
-
-    return run
+    prepare(tmp_path, monkeypatch)
+    return functools.partial(rehearse_here, TORCH)
 
 
 @pytest.mark.parametrize(
@@ -105,10 +71,10 @@ def test_the_attributes_of_keras_callbacks_are_compared_by_name():
 @pytest.mark.parametrize(("digest", "code"), [("#same", 0), ("#other", 1)])
 def test_a_variable_that_keras_renames_is_compared_by_value(digest, code):
     def start(numbers, path, text):
-        return [Record([Step(n, {path: Fingerprint(text, [1.0])}, [], {}) for n in numbers])]
+        return [Record([Step(n, {path: Fingerprint(text, True)}, [], {}) for n in numbers])]
 
     first = start([1, 2], "adam/momentum", "#same")
-    assert judge(first, 1, lambda: start([2], "adam/adam/momentum", digest)).code == code
+    assert judge(first, [1], lambda _: start([2], "adam/adam/momentum", digest)).code == code
 
 
 def test_slow_steps_shorten_the_default_length(rehearse, monkeypatch):
@@ -116,3 +82,28 @@ def test_slow_steps_shorten_the_default_length(rehearse, monkeypatch):
     code, output = rehearse("")
     assert code == 0, output
     assert "up to step 2." in output
+
+
+@pytest.mark.parametrize(
+    ("update", "error", "code"), [(1e-2, 1e-7, 2), (1e-2, 1e-3, 1), (1e-7, 1e-7, 1)]
+)
+def test_rounding_is_small_beside_both_the_values_and_their_update(update, error, code):
+    weights = np.random.default_rng(0).normal(size=40_000)
+
+    def step(number, factor):
+        return Step(number, {"weights": fingerprint(weights * factor)}, [], {})
+
+    first = [Record([step(1, 1), step(2, 1 + update)])]
+    verdict = judge(first, [1], lambda _: [Record([step(2, 1 + update + error)])])
+    text = " ".join(verdict.lines)
+    assert verdict.code == code
+    assert ("size of rounding" in text) == (code == 2)
+    assert float(text.split("about ")[1].split()[0]) == pytest.approx(error, rel=0.5)
+
+
+def test_a_difference_in_one_element_is_measured():
+    table = np.ones(100_000, np.float32)
+    table[0] = -np.inf
+    before = fingerprint(table).sketch
+    table[54_321] += 3
+    assert np.linalg.norm(np.subtract(before, fingerprint(table).sketch)) == pytest.approx(3)

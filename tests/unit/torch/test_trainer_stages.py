@@ -1,0 +1,98 @@
+"""A script's second Lightning or Transformers trainer in the directory of the first."""
+
+import pytest
+import torch
+
+import hpc_dl.torch as hvd
+from hpc_dl.checkpoint import stages
+from hpc_dl.core import omissions
+from hpc_dl.errors import CheckpointError
+
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]
+
+DATA = [{"x": x} for x in torch.ones(8, 4)]
+
+
+def new_model():
+    import lightning
+
+    class Model(lightning.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.layer = torch.nn.Linear(4, 1)
+            self._steps = 0
+
+        def forward(self, x):
+            self._steps += 1
+            return {"loss": self.layer(x).square().mean()}
+
+        def training_step(self, batch):
+            return self(**batch)
+
+        def configure_optimizers(self):
+            return torch.optim.SGD(self.parameters(), 0.01)
+
+    return Model()
+
+
+def with_lightning(model, folder, epochs):
+    import lightning
+
+    from hpc_dl.lightning import CheckpointCallback
+
+    lightning.Trainer(
+        accelerator="cpu",
+        max_epochs=epochs,
+        callbacks=[CheckpointCallback(folder)],
+        logger=False,
+        enable_checkpointing=False,
+        enable_progress_bar=False,
+    ).fit(model, torch.utils.data.DataLoader(DATA, 8))
+
+
+def with_transformers(model, folder, epochs):
+    from transformers import Trainer, TrainingArguments
+
+    from hpc_dl.transformers import CheckpointCallback, last_checkpoint
+
+    args = TrainingArguments(folder, use_cpu=True, num_train_epochs=epochs, report_to=[])
+    trainer = Trainer(model, args, train_dataset=DATA, callbacks=[CheckpointCallback()])
+    trainer.train(resume_from_checkpoint=last_checkpoint(folder))
+
+
+@pytest.fixture(params=[with_lightning, with_transformers])
+def train(request):
+    omissions.reported.clear()
+    yield request.param
+    hvd.shutdown()
+
+
+def test_a_stage_that_would_train_nothing_is_refused_in_every_start(train, tmp_path):
+    for epochs in (2, 2, 1):
+        stages.completed.clear()
+        model = new_model()
+        train(model, tmp_path / "first", 2)
+        with pytest.raises(CheckpointError, match="directory of its own"):
+            train(model, tmp_path / "first", epochs)
+    train(model, tmp_path / "second", 2)
+    assert model._steps == 2
+    assert "stage" not in omissions.reported.values()
+
+
+def test_a_higher_limit_continues_with_a_warning(train, tmp_path):
+    # A second start finds both calls finished. Lightning itself then refuses the lower limit.
+    for steps in [3] if train is with_lightning else [3, 0]:
+        stages.completed.clear()
+        model = new_model()
+        train(model, tmp_path, 2)
+        train(model, tmp_path, 3)
+        assert model._steps == steps
+    assert any("continues from step 2" in text for text in omissions.reported)
+
+
+def test_another_model_gets_the_finished_result_with_a_warning(train, tmp_path):
+    models = [new_model(), new_model()]
+    for model in models:
+        train(model, tmp_path, 2)
+    assert torch.equal(models[0].layer.weight, models[1].layer.weight)
+    assert any("trains nothing" in text for text in omissions.reported)
