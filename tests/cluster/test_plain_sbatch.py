@@ -361,6 +361,29 @@ def test_a_node_with_ecc_errors_joins_the_excluded_ones(cluster: Cluster, tmp_pa
 
 
 @pytest.mark.slow
+def test_a_gpu_job_survives_a_dead_node_that_slurm_notices_late(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    """With Slurm's default timeout of five minutes, the supervisor always notices first."""
+    configuration = cluster.folder / "slurm.conf"
+    usual = configuration.read_text()
+    configuration.write_text(usual.replace("SlurmdTimeout=10", "SlurmdTimeout=45"))
+    try:
+        cluster.slurm("scontrol", "reconfigure")
+        job = Job(cluster, tmp_path, "mpirun", NUMPY, slow_starts=1)
+        job.wait_for("ready 0")
+        cluster.power_off("h2")
+        try:
+            job.ends_as("COMPLETED", 1)
+        finally:
+            cluster.power_on("h2")
+    finally:
+        configuration.write_text(usual)
+        cluster.slurm("scontrol", "reconfigure")
+    assert "lost h2" in job.log
+
+
+@pytest.mark.slow
 def test_misplaced_commands_are_explained(cluster: Cluster, tmp_path: Path) -> None:
     def start(name: str, new: str) -> Job:
         script = edited(tmp_path / f"{name}.sbatch", "exec hpc-dl", new)

@@ -9,7 +9,7 @@ import socket
 import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor
-from typing import Dict, List, MutableMapping, NamedTuple, Optional, Sequence
+from typing import Dict, List, MutableMapping, NamedTuple, Optional, Sequence, Tuple
 
 
 class JobState(NamedTuple):
@@ -35,6 +35,28 @@ def number_after(name: str, shown: str, default: int) -> int:
     return int(found[1]) if found else default
 
 
+def find_version(config: str) -> Optional[Tuple[int, int]]:
+    """Return the release in the output of ``scontrol show config``, such as ``(24, 5)``."""
+    found = re.search(r"SLURM_VERSION *= *(\d+)\.(\d+)", config)
+    return (int(found[1]), int(found[2])) if found else None
+
+
+def node_failure_timeout() -> int:
+    """Return the seconds for which a GPU job that has lost a node must leave the requeue to Slurm.
+
+    Before 24.11, Slurm does not reset the GPUs of a job that is already requeued when its node is
+    marked down, and then refuses the steps of its next start. Waiting does not delay that start,
+    because the job would be completing until then.
+    """
+    config = call("scontrol", "show", "config") or ""
+    version = find_version(config)
+    if version is None or version >= (24, 11):
+        return 0
+    timeout = number_after("SlurmdTimeout", config, 300)
+    # With 0, Slurm never marks a node down. Otherwise it does so at some ping after the timeout.
+    return 2 * timeout + 60 if timeout else 0
+
+
 def slurm_requeues(environ: MutableMapping[str, str]) -> bool:
     """Return whether Slurm itself requeues a preempted job that exits within its grace time.
 
@@ -42,8 +64,8 @@ def slurm_requeues(environ: MutableMapping[str, str]) -> bool:
     then requeued once more when it next exits, even on success.
     """
     config = call("scontrol", "show", "config") or ""
-    version = re.search(r"SLURM_VERSION *= *(\d+)\.(\d+)", config)
-    if version is None or tuple(map(int, version.groups())) < (24, 5):
+    version = find_version(config)
+    if version is None or version < (24, 5):
         return False
     shown = try_call("scontrol", "show", "partition", environ.get("SLURM_JOB_PARTITION", "")) or ""
     if "preempt/qos" in config:

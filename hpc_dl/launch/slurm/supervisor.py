@@ -82,6 +82,7 @@ from hpc_dl.launch.slurm.scontrol import (
     find_lost_nodes,
     is_near_requeue_limit,
     job_state,
+    node_failure_timeout,
     slurm_names,
     slurm_requeues,
     try_call,
@@ -125,6 +126,7 @@ class Supervisor:
         parts = ("SLURM_JOB_NODELIST", "SLURM_JOB_NODELIST_HET_GROUP_1")
         self.nodes = ",".join(environ[name] for name in parts if environ.get(name))
         self.signalled = self.requeued = False
+        self.has_lost_node = False
         self.has_postponed = False
         """Whether a warning has arrived that is due at ``--earliest-stop``."""
         self.is_stuck = False
@@ -486,11 +488,17 @@ class Supervisor:
             return facts if self.signalled else facts._replace(failure=failure)
         lost: List[str] = []
         if crash or failure or not (self.signalled or exit_code == 128 + signal.SIGTERM):
-            # An elastic job's allocation still includes the nodes that failed earlier.
-            known = self.read(EXCLUDED).split() if self.options.elastic else []
-            lost = find_lost_nodes(self.nodes, known)
+            lost = self.find_lost_nodes()
             self.append(EXCLUDED, *lost)
         return facts._replace(crash=crash, failure=failure, lost_nodes=lost)
+
+    def find_lost_nodes(self) -> List[str]:
+        """Return the job's nodes that have stopped responding."""
+        # An elastic job's allocation still includes the nodes that failed earlier.
+        known = self.read(EXCLUDED).split() if self.options.elastic else []
+        lost = find_lost_nodes(self.nodes, known)
+        self.has_lost_node = bool(lost)
+        return lost
 
     def stop_request(self, state: JobState) -> str:
         """Return why the job was asked to stop, or an empty string if it was not."""
@@ -529,8 +537,7 @@ class Supervisor:
 
     def check_nodes(self) -> Dict[str, str]:
         """Return the nodes that are unreachable or have an unhealthy device, with the problem."""
-        known = self.read(EXCLUDED).split() if self.options.elastic else []
-        lost = find_lost_nodes(self.nodes, known)
+        lost = self.find_lost_nodes()
         if lost or self.is_stuck or CHECK_DEVICES not in read_text(self.options.script):
             return dict.fromkeys(lost, "it is unreachable")  # No step can start on all nodes.
         write("checking the health of the nodes")
@@ -591,6 +598,7 @@ class Supervisor:
                 return self.end(os.EX_TEMPFAIL, reason)
             self.exclude_failed_nodes(",".join(links.split()))
             return self.end(0, f"{reason}; the next job of the chain continues")
+        self.wait_for_node_failure(reason)
         state = job_state(self.job)
         if state.ending and not (self.requeued or state.timed_out or state.preempted):
             self.log(f"{reason}; Slurm ends the job")
@@ -616,6 +624,17 @@ class Supervisor:
             self.exclude_failed_nodes(self.job)
         self.end_staging(keep=True)
         return os.EX_TEMPFAIL
+
+    def wait_for_node_failure(self, reason: str) -> None:
+        """Let Slurm end this start if it has lost a node; see `node_failure_timeout`."""
+        has_gpus = "SLURM_JOB_GPUS" in self.environ or "SLURM_GPUS_ON_NODE" in self.environ
+        # Slurm does not end an elastic job for a failed node.
+        if not (self.has_lost_node and has_gpus) or self.options.elastic:
+            return
+        timeout = node_failure_timeout()
+        if timeout and not job_state(self.job).ending:
+            self.log(f"{reason}; waiting for Slurm to mark the node down")
+            signal.sigtimedwait([signal.SIGTERM], timeout)
 
     def end(self, exit_code: int, reason: str) -> int:
         """End the job, and release the run directory; return the exit code."""
