@@ -21,6 +21,7 @@ import xxhash
 
 from hpc_dl.checkpoint.parts import generators
 from hpc_dl.checkpoint.rehearsal import current_rehearsal
+from hpc_dl.core.framework_versions import is_older, require_version
 from hpc_dl.core.keras_api import is_keras2, steps_per_execution
 from hpc_dl.keras import backend
 from hpc_dl.world import is_initialized, rank
@@ -33,6 +34,8 @@ _DATA_GENERATORS = ("python", "numpy", "torch")
 _SLOW_SECONDS = 60.0
 #: Keras reads up to this many batches of a generator before training begins.
 _PEEKED = 2
+#: Since this release of Keras, all backends iterate over an epoch in the same way.
+_NEW_ITERATOR = (3, 7)
 
 
 class DataPosition:
@@ -62,6 +65,13 @@ class DataPosition:
         """The last batch that `skip` has read."""
         if is_keras2(model):
             self.is_stream = not source._adapter.should_recreate_iterator()
+        elif is_older("keras", _NEW_ITERATOR):
+            dataset = getattr(source.data_adapter, "py_dataset", None)
+            if backend.NAME != "tensorflow":
+                require_version("keras", _NEW_ITERATOR, f"resuming fit() on {backend.NAME}")
+            if dataset is not None and (dataset.workers > 1 or dataset.use_multiprocessing):
+                require_version("keras", _NEW_ITERATOR, "resuming a PyDataset with workers")
+            self.is_stream = bool(source.steps_per_epoch)
         else:
             self.is_stream = source.steps_per_epoch not in (None, source.data_adapter.num_batches)
             # Keras has looked at the data, and its workers have read a varying number of batches.
@@ -164,8 +174,10 @@ class DataPosition:
     def _replay_in_keras3(self, epoch: int, length: int) -> None:
         source = self._source
         self._begin_epoch(epoch)
+        is_old = is_older("keras", _NEW_ITERATOR)
+        batches = source.enumerate_epoch() if is_old else source._enumerate_iterator()
         with source.catch_stop_iteration():
-            for batch, *_, iterator in source._enumerate_iterator():
+            for batch, *_, iterator in batches:
                 if batch >= length:
                     raise StopIteration
                 if self._reads(epoch, batch):
