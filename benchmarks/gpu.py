@@ -56,11 +56,11 @@ def milliseconds(call: Callable[[], Any], tiny: bool) -> float:
     rounds, calls = (1, 1) if tiny else (5, 10)
     times = []
     for _ in range(1 + rounds):
-        torch.accelerator.synchronize()
+        torch.get_device_module().synchronize()
         start = time.perf_counter()
         for _ in range(calls):
             call()
-        torch.accelerator.synchronize()
+        torch.get_device_module().synchronize()
         times.append((time.perf_counter() - start) / calls)
     return 1000 * statistics.median(times[1:])
 

@@ -19,6 +19,7 @@ from rich.markup import escape
 from rich.table import Table
 
 from hpc_dl import __version__
+from hpc_dl.core.framework_versions import SUPPORTED, release_of
 from hpc_dl.core.gpu_errors import explain_gpu_error
 from hpc_dl.core.launcher_env import AS_HOROVOD, find_place
 from hpc_dl.core.programs import program_output
@@ -172,7 +173,9 @@ def _check_shared_memory() -> Finding:
 
 def _check_frameworks(frameworks: list[toolchain.Framework]) -> Iterator[Finding]:
     found = {framework.name: framework for framework in frameworks}
-    if not found:
+    if (jax := toolchain.module_version("jax")) is not None:
+        yield _check_jax(jax, is_only_framework=not found)
+    elif not found:
         remedy = "install one: pip install 'hpc_dl[torch]' or 'hpc_dl[tensorflow]'"
         yield Finding("frameworks", "none", "broken", remedy)
     for name, label in (("torch", "PyTorch"), ("tensorflow", "TensorFlow")):
@@ -196,6 +199,16 @@ def _check_frameworks(frameworks: list[toolchain.Framework]) -> Iterator[Finding
         yield Finding(
             "packages for the jobs", f"not installed: {', '.join(missing)}", "absent", remedy
         )
+
+
+def _check_jax(version: str, is_only_framework: bool) -> Finding:
+    minimum = SUPPORTED["jax"][1]
+    if (release_of(version) or minimum) >= minimum:
+        return Finding("JAX", version)
+    # Modules of other frameworks often include an old JAX, which their jobs never import.
+    state: State = "broken" if is_only_framework else "absent"
+    remedy = f"training on several ranks of JAX needs {minimum[0]}.{minimum[1]} or newer"
+    return Finding("JAX", f"{version} is not supported", state, remedy)
 
 
 def _check_patches() -> Iterator[Finding]:

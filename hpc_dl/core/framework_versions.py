@@ -11,6 +11,7 @@ SUPPORTED = {
     "tensorflow": ("TensorFlow", (2, 15)),
     "keras": ("Keras", (3, 3)),
     "tf_keras": ("tf_keras", (2, 15)),
+    "jax": ("JAX", (0, 9)),  # for several ranks
     "horovod": ("Horovod", (0, 26)),
 }
 #: Each major version of these has had another API, so a later one is refused too.

@@ -6,10 +6,12 @@ A missing component fails a test in continuous integration, and skips it elsewhe
 import functools
 import importlib.util
 import os
+import re
 import shutil
 import subprocess
 import sys
 from collections.abc import Callable, Iterable
+from importlib import metadata
 from pathlib import Path
 from typing import NamedTuple, NoReturn
 
@@ -38,6 +40,13 @@ PACKAGES = (
 )
 #: The packages that core tests may use, but that a stack of tests/versions may lack.
 FRAMEWORKS = ("keras", "tensorflow", "torch")
+#: A component may also be a release of a package, such as ``torch>=2.7``.
+_RELEASE = re.compile(r"(\w+)>=(\d+)\.(\d+)")
+#: The errors of tests that use a name which an older, supported framework lacks.
+_NEWER_NAMES = {
+    "cannot import name 'fully_shard'": "torch>=2.6",
+    "module 'torch.optim' has no attribute 'Muon'": "torch>=2.9",
+}
 
 
 class Environment(NamedTuple):
@@ -156,13 +165,29 @@ _CHECKS: dict[str, Callable[[], str]] = {
 def check_names(names: Iterable[str]) -> None:
     """Raise ``ValueError`` for an unknown component, which would otherwise skip its tests."""
     for name in names:
-        if name not in _CHECKS:
+        if name not in _CHECKS and not _RELEASE.fullmatch(name):
             raise ValueError(f"unknown component {name!r}; choose from {', '.join(_CHECKS)}")
 
 
 @functools.cache
 def _problem(name: str) -> str:
+    if wanted := _RELEASE.fullmatch(name):
+        return _package(wanted[1]) or _release(wanted[1], int(wanted[2]), int(wanted[3]))
     return _CHECKS[name]()
+
+
+def _release(package: str, major: int, minor: int) -> str:
+    version = metadata.version(package)
+    if tuple(map(int, re.findall(r"\d+", version)[:2])) >= (major, minor):
+        return ""
+    return f"{package} {version} is older than {major}.{minor}"
+
+
+def releases_named_in(error: str) -> list[str]:
+    """Return the releases that a failure asks for, as when hpc_dl refuses a feature."""
+    refusals = re.findall(r"Error: .* needs? (?:Py)?(Torch|Keras) (\d+\.\d+) or newer", error)
+    named = [f"{package.lower()}>={release}" for package, release in refusals]
+    return named + [release for text, release in _NEWER_NAMES.items() if text in error]
 
 
 def problem(*names: str) -> str:

@@ -154,10 +154,10 @@ def _apply_missing(
     # The place of the import shows whether the test or the package wanted it.
     crash = getattr(report.longrepr, "reprcrash", None)
     place = (crash.path, crash.lineno) if crash else (str(path), 1)
-    for name in re.findall(r"No module named '(\w+)", text):
-        if name in optional and (reason := components.problem(name)):
-            text = components.MISSING + reason
-            report.outcome, report.longrepr = "skipped", (*place, text)
+    absent = [name for name in re.findall(r"No module named '(\w+)", text) if name in optional]
+    if reason := components.problem(*absent, *components.releases_named_in(text)):
+        text = components.MISSING + reason
+        report.outcome, report.longrepr = "skipped", (*place, text)
     is_required = components.MISSING in text or "could not import" in text
     if report.skipped and is_required and components.in_ci():
         report.outcome, report.longrepr = "failed", text.removeprefix("Skipped: ")

@@ -8,7 +8,6 @@ from safetensors.torch import load_file
 from torch.distributed import checkpoint as dcp
 from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
 from torch.distributed.device_mesh import init_device_mesh
-from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 
 import hpc_dl.torch as hvd
@@ -42,6 +41,8 @@ def network(layout: str, mesh, seed: int):
     torch.manual_seed(seed)
     net = torch.nn.Sequential(torch.nn.Linear(7, 12), torch.nn.Tanh(), torch.nn.Linear(12, 1))
     if layout == "fsdp":
+        from torch.distributed.fsdp import fully_shard  # not in torch 2.5
+
         fully_shard(net, mesh=mesh)
     elif layout == "tensor":
         parallelize_module(net, mesh, {"0": ColwiseParallel(), "2": RowwiseParallel()})

@@ -366,9 +366,9 @@ def test_an_optimizer_of_master_weights_is_accepted_with_a_warning(caplog):
     assert caplog.text.count("holds none of the model's parameters") == (dist.get_rank() == 0)
 
 
-@pytest.mark.parametrize("kinds", [(), (torch.optim.SGD, torch.optim.Adam, torch.optim.Muon)])
+@pytest.mark.parametrize("kinds", [(), ("SGD", "Adam", "Muon")])
 def test_auto_suits_the_strictest_optimizer_or_an_unknown_one(kinds):
-    optimizers = [kind([torch.zeros(2, 2)]) for kind in kinds]
+    optimizers = [getattr(torch.optim, kind)([torch.zeros(2, 2)]) for kind in kinds]
     policy = sys.modules[hvd.comm_hook.__module__]._compatible(policy_of("auto"), optimizers, False)
     assert policy.auto.candidates == ("none", "fp16", "int8")
 

@@ -19,6 +19,7 @@ from hpc_dl.comm import Op, stall
 from hpc_dl.comm.protocol import Array, FaultTolerant
 from hpc_dl.core.arrays.convert import is_keras_variable
 from hpc_dl.core.framework_variables import VISIBLE_DEVICES
+from hpc_dl.core.framework_versions import SUPPORTED, require_version
 from hpc_dl.core.stopping import shutdown
 from hpc_dl.errors import LaunchError, UnsupportedError
 from hpc_dl.health import probe
@@ -62,7 +63,7 @@ def init(
         process_sets: Subsets of the ranks to register, as ``ProcessSet`` objects or lists of ranks.
 
     Raises:
-        UnsupportedError: The job is elastic, or Keras is too old.
+        UnsupportedError: The job is elastic, or Keras or JAX is too old.
         LaunchError: JAX has already started without these ranks.
     """
     init_framework(comm, process_sets, "jax")
@@ -74,7 +75,7 @@ def init(
     if tuple(map(int, keras.__version__.split(".")[:2])) < (3, 16):
         raise UnsupportedError(
             f"several ranks on JAX need Keras 3.16 or later, and this is {keras.__version__}; run "
-            "`pip install 'hpc_dl[jax]'`"
+            "`pip install 'keras>=3.16'`"
         )
     patches.keep_gloo_from_preempting.install()
     if not jax.distributed.is_initialized():
@@ -110,6 +111,8 @@ def _connect() -> None:
     visible = next((environ[name].split(",") for name in VISIBLE_DEVICES if name in environ), [])
     index = world.local_rank % len(visible) if visible else world.local_rank
     # This service would take over SIGTERM, which has to save a checkpoint or end the rank.
+    if "jax_enable_preemption_service" not in jax.config.values:
+        require_version("jax", SUPPORTED["jax"][1], "training on several ranks")
     jax.config.update("jax_enable_preemption_service", False)
     try:
         jax.distributed.initialize(

@@ -87,7 +87,15 @@ def test_the_launcher_and_the_choice(monkeypatch: pytest.MonkeyPatch) -> None:
     assert found.value.startswith("a launcher for PyTorch, rank 1 of 4; communicator torch (")
 
 
+def test_jax_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(toolchain, "find_torch", lambda: None)
+    assert broken() == {}
+    monkeypatch.setattr(toolchain, "module_version", lambda _: "0.7.0")
+    assert "0.9 or newer" in broken()["JAX"].remedy
+
+
 def test_no_framework(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(toolchain, "module_version", lambda _: None)
     monkeypatch.setattr(toolchain, "find_torch", lambda: None)
     assert "hpc_dl[torch]" in broken()["frameworks"].remedy
     assert named("('auto', None)") != []
