@@ -115,6 +115,16 @@ def variable_path(variable: Any) -> str:
     return str(getattr(variable, "path", None) or variable.name).removesuffix(":0")
 
 
+def rename_variable(variable: Any, name: str, path: str) -> None:
+    """Set the name and the path of a Keras 3 variable."""
+    if hasattr(variable, "_path"):
+        variable._name = name
+        variable._path = path
+    else:  # In Keras 3.3, they are not yet read-only properties.
+        variable.name = name
+        variable.path = path
+
+
 # --- optimizers -------------------------------------------------------------------------
 
 

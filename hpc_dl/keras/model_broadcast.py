@@ -26,6 +26,7 @@ from hpc_dl.core.keras_api import (
     optimized_variables,
     optimizer_name,
     optimizer_variables,
+    rename_variable,
     sort_slots,
     step_counter,
 )
@@ -278,7 +279,7 @@ def adopt_names(
             variable.path = name
     elif _comparable_names(names, of_layers) == _comparable_names(root_names, of_layers):
         for variable, name in zip(named, root_names, strict=True):
-            variable._path = name
+            rename_variable(variable, variable.name, name)
 
 
 def _comparable_names(

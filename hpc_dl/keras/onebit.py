@@ -76,7 +76,16 @@ class SharedMomentum(keras.optimizers.Optimizer):
         """Create the momentum and variance slots."""
         if not self.built:
             super().build(variables)
-            self._m, self._v = self.add_optimizer_variables(variables, ["momentum", "velocity"])
+            self._m, self._v = self._add_slots(variables, "momentum", "velocity")
+
+    def _add_slots(self, variables: Sequence[keras.Variable], *names: str) -> list[list[Any]]:
+        """Return a list of slots for each name, as ``add_optimizer_variables`` in newer Keras."""
+        slots: list[list[Any]] = [[] for _ in names]
+        for variable in variables:
+            has_slots = not getattr(variable, "overwrite_with_gradient", False)
+            for name, kept in zip(names, slots, strict=True):
+                kept.append(self.add_variable_from_reference(variable, name) if has_slots else None)
+        return slots
 
     def update_step(
         self, gradient: Tensor, variable: keras.Variable, learning_rate: Tensor
@@ -209,7 +218,7 @@ class OneBitLamb(SharedMomentum):
         """Create the slots for momentum, variances, trust ratios and their factors."""
         if not self.built:
             super().build(variables)
-            self._fresh = self.add_optimizer_variables(variables, "fresh_velocity")
+            (self._fresh,) = self._add_slots(variables, "fresh_velocity")
             self._ratios = [self._number(v, "ratio") for v in variables]
             self._factors = [self._number(v, "factor") for v in variables]
 

@@ -132,6 +132,7 @@ def test_numbered_paths_of_earlier_releases_are_matched_in_any_order():
 
 @pytest.mark.parametrize("shard", [None, pytest.param("optimizer", marks=not_on_jax)])
 def test_a_nan_batch_does_not_cost_the_finite_checkpoint(folder, shard):
+    keras.utils.set_random_seed(0)
     net = keras.Sequential([keras.layers.Input((2,)), keras.layers.Dense(2)])
     net.compile(hvd.DistributedOptimizer(keras.optimizers.SGD(0.05), shard=shard), "mse")
     x = np.ones((8, 2), np.float32)

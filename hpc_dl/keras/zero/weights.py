@@ -8,6 +8,7 @@ from typing import Any, NamedTuple, Protocol
 import keras
 from keras.src.backend import Variable  # In Keras 3.3, weights are not of the public class.
 
+from hpc_dl.core.keras_api import rename_variable
 from hpc_dl.errors import OptionError
 from hpc_dl.keras import backend
 from hpc_dl.keras.patches import call_before_running_models
@@ -122,8 +123,7 @@ def make_parts(
 
 def _copy_name(own: Any, variable: Any) -> None:
     """Name a shard after its variable, since optimizers choose and name their slots by it."""
-    own._name = variable.name
-    own._path = getattr(variable, "path", variable.name.replace(":", "_"))
+    rename_variable(own, variable.name, getattr(variable, "path", variable.name.replace(":", "_")))
 
 
 Method = Callable[..., Any]
