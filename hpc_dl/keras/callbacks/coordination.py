@@ -148,7 +148,8 @@ class FitCoordinator(Callback):
         self._checked_at = time.monotonic()
         if self._group is not None:
             self._generation = self._group.generation
-            steps = (self.params or {}).get("steps") or 0
+            # In Keras 3.3, the attribute is missing if a script makes its own CallbackList.
+        steps = (getattr(self, "params", None) or {}).get("steps") or 0
             self._compare_batches(self._exchange("begin of training", steps)[:, 0], "each epoch")
             if self._distributions and backend.NAME != "jax":
                 self._initial_seeds = read_seeds(self.model)
