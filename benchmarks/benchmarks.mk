@@ -125,6 +125,9 @@ bench-health: .venv/stamp-all  ## hang diagnosis, rollback, preflight and goodpu
 	$(PYTHON) benchmarks/health/preflight.py
 	$(PYTHON) benchmarks/health/goodput.py
 
+bench-loader: .venv/stamp-all  ## batches/s of hvd.DataLoader, against torch's
+	$(PYTHON) benchmarks/loader.py
+
 bench-data: .venv/stamp-all  ## images/s of packed data, against directories, WebDataset, Streaming and tf.data
 	$(PYTHON) benchmarks/data.py
 

@@ -291,7 +291,7 @@ class OmissionChecks:
             self._warn(
                 "unsaved",
                 f"training has ended after step {step}, but {kept}. Closing a Checkpointer does "
-                "not save: add checkpoint.save(step) after the loop",
+                "not save: add checkpoint.save() or checkpoint.save(step) after the loop",
             )
 
 

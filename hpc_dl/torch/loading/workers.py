@@ -20,15 +20,14 @@ def derive_seed(*keys: object) -> bytes:
 @contextmanager
 def seeded(seed: bytes, *generators: torch.Generator) -> Iterator[None]:
     """Seed the host's global RNGs and ``generators`` for a block, and then restore their states."""
-    # torch.manual_seed would also seed the GPUs, whose random numbers belong to the model.
+    if get_worker_info() is not None:  # A worker has no other use for its random numbers.
+        _seed(seed, generators)
+        yield
+        return
     torch_states = [(x, x.get_state()) for x in (torch.default_generator, *generators)]
     numpy_state = np.random.get_state(legacy=False)
     python_state = random.getstate()
-    # All three are Mersenne Twisters, which could draw the same numbers from the same seed.
-    for generator, _ in torch_states:
-        generator.manual_seed(int.from_bytes(seed[:8]))
-    np.random.seed(np.frombuffer(seed[8:16], "<u4"))
-    random.seed(int.from_bytes(seed[16:]))
+    _seed(seed, generators)
     try:
         yield
     finally:
@@ -36,6 +35,15 @@ def seeded(seed: bytes, *generators: torch.Generator) -> Iterator[None]:
             generator.set_state(state)
         np.random.set_state(numpy_state)
         random.setstate(python_state)
+
+
+def _seed(seed: bytes, generators: tuple[torch.Generator, ...]) -> None:
+    # torch.manual_seed would also seed the GPUs, whose random numbers belong to the model.
+    for generator in (torch.default_generator, *generators):
+        generator.manual_seed(int.from_bytes(seed[:8]))
+    # All three are Mersenne Twisters, which could draw the same numbers from the same seed.
+    np.random.seed(np.frombuffer(seed[8:16], "<u4"))
+    random.seed(int.from_bytes(seed[16:]))
 
 
 def torch_loader(
