@@ -149,7 +149,7 @@ class FitCoordinator(Callback):
         if self._group is not None:
             self._generation = self._group.generation
             # In Keras 3.3, the attribute is missing if a script makes its own CallbackList.
-        steps = (getattr(self, "params", None) or {}).get("steps") or 0
+            steps = (getattr(self, "params", None) or {}).get("steps") or 0
             self._compare_batches(self._exchange("begin of training", steps)[:, 0], "each epoch")
             if self._distributions and backend.NAME != "jax":
                 self._initial_seeds = read_seeds(self.model)
