@@ -2,7 +2,6 @@
 
 import functools
 import importlib.util
-import json
 import os
 import re
 import sys
@@ -11,7 +10,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from hpc_dl.core.arrays import gpu_type
-from hpc_dl.core.framework_versions import check_versions, release_of
+from hpc_dl.core.framework_versions import check_versions, horovod_compiled_for, release_of
 from hpc_dl.core.launcher_env import (
     COMM,
     ELASTIC,
@@ -267,17 +266,10 @@ def installed_horovod() -> HorovodBuild | None:
 
     Returns None if Horovod is missing, or cannot be imported because it is aliased to this package.
     """
-    if horovod_is_replaced():
+    if horovod_is_replaced() or (home := _horovod_folder()) is None:
         return None
-    found = PathFinder.find_spec("horovod")
-    if found is None or not found.submodule_search_locations:
-        return None
-    home = found.submodule_search_locations[0]
-
     libraries = {
-        framework: path
-        for framework, pattern in _LIBRARIES.items()
-        for path in Path(home).glob(pattern)
+        framework: path for framework, pattern in _LIBRARIES.items() for path in home.glob(pattern)
     }
     # An NCCL build references this symbol. Loading the library would also load its framework.
     nccl = any(b"ncclAllReduce" in path.read_bytes() for path in libraries.values())
@@ -315,7 +307,7 @@ def horovod_problem(framework: str) -> str:
     except ImportError:
         return f"Horovod is built for {framework}, which cannot be imported"
     # Loading a library that was compiled for another release may crash the process.
-    compiled = horovod_compiled_for().get(framework, installed)
+    compiled = horovod_compiled_for(_horovod_folder()).get(framework, installed)
     if release_of(compiled) != release_of(installed):
         return f"Horovod was compiled for {framework} {compiled}, and this is {installed}"
     try:
@@ -328,17 +320,11 @@ def horovod_problem(framework: str) -> str:
     return ""
 
 
-def horovod_compiled_for() -> dict[str, str]:
-    """Return the version of each framework that the installed Horovod was compiled against."""
+def _horovod_folder() -> Path | None:
     found = PathFinder.find_spec("horovod")
     if found is None or not found.submodule_search_locations:
-        return {}
-    try:
-        data = json.loads(Path(found.submodule_search_locations[0], "metadata.json").read_text())
-    except (OSError, ValueError):
-        return {}
-    names = {"pytorch": "torch", "tensorflow": "tensorflow"}
-    return {names[name]: str(version) for name, version in data.items() if name in names}
+        return None
+    return Path(found.submodule_search_locations[0])
 
 
 def horovod_is_replaced() -> bool:

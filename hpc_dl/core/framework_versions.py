@@ -1,7 +1,9 @@
 """The supported versions of the frameworks, and the errors that name them."""
 
+import json
 import re
 import sys
+from pathlib import Path
 
 from hpc_dl.errors import MissingComponentError, UnsupportedError
 
@@ -83,3 +85,13 @@ def require_version(module: str, minimum: tuple[int, int], feature: str) -> None
             f"{feature} needs {SUPPORTED[module][0]} {minimum[0]}.{minimum[1]} or newer, and this "
             f"is {_version(module)}; upgrade it, or load a newer module of your site"
         )
+
+
+def horovod_compiled_for(home: Path | None) -> dict[str, str]:
+    """Return the version of each framework that the Horovod in a folder was compiled against."""
+    try:
+        data = json.loads((home / "metadata.json").read_text()) if home else {}
+    except (OSError, ValueError):
+        return {}
+    names = {"pytorch": "torch", "tensorflow": "tensorflow"}
+    return {names[name]: str(version) for name, version in data.items() if name in names}

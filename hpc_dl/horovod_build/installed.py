@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
 from pathlib import Path
 
+from hpc_dl.core.framework_versions import horovod_compiled_for
 from hpc_dl.core.programs import run_program
 from hpc_dl.errors import BuildError, HpcDlError
 from hpc_dl.horovod_build import source, toolchain, wheel_cache
@@ -96,13 +97,7 @@ def probe(framework: str) -> Probe:
 
 def compiled_versions() -> dict[str, str]:
     """Return the version of each framework that the installed Horovod was compiled against."""
-    home = toolchain.module_folder("horovod")
-    try:
-        data = json.loads((home / "metadata.json").read_text()) if home else {}
-    except (OSError, ValueError):
-        return {}
-    names = {"pytorch": "torch", "tensorflow": "tensorflow"}
-    return {names[name]: str(version) for name, version in data.items() if name in names}
+    return horovod_compiled_for(toolchain.module_folder("horovod"))
 
 
 @dataclass(frozen=True)

@@ -164,6 +164,7 @@ SCHEDULES = {
 
 
 @pytest.mark.parametrize("option", SCHEDULES)
+@pytest.mark.filterwarnings("ignore:The epoch parameter")  # from SequentialLR of torch 2.5
 def test_an_edited_schedule_gets_a_warning(folder, option):
     for length in (10, 10, 20):
         model, optimizer = build(None)
