@@ -80,6 +80,7 @@ def test_what_fsdp2_ranks_saved_is_loaded_under_any_layout(folder, mesh):
     torch.testing.assert_close(load_file(folder / "model.safetensors"), saved, rtol=0, atol=0)
 
 
+@pytest.mark.needs("torch>=2.6")
 def test_fsdp2_ranks_resume_from_an_export(folder, mesh):
     net, optimizer = network("tensor", mesh, seed=1)
     step(net, optimizer)

@@ -17,6 +17,7 @@ from torch_training import equal_on_all_ranks
 
 import hpc_dl.torch as hvd
 from hpc_dl.checkpoint import Checkpointer
+from hpc_dl.comm.choice import default_backend
 from hpc_dl.compress import policy_of
 from hpc_dl.errors import OptionError, ReplicaDivergenceError
 
@@ -42,7 +43,7 @@ MODES = {
 @pytest.fixture(autouse=True)
 def _process_group(tmp_path, request):
     device = request.getfixturevalue("device") if "device" in request.fixturenames else "cpu"
-    backend = dist.get_default_backend_for_device(device)
+    backend = default_backend(device.type)
     hvd.init()
     store = dist.FileStore(hvd.broadcast_object(str(tmp_path / "store")), hvd.size())
     dist.init_process_group(backend, store=store, rank=hvd.rank(), world_size=hvd.size())
