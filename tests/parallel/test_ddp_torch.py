@@ -43,7 +43,7 @@ MODES = {
 @pytest.fixture(autouse=True)
 def _process_group(tmp_path, request):
     device = request.getfixturevalue("device") if "device" in request.fixturenames else "cpu"
-    backend = default_backend(device.type)
+    backend = default_backend(torch.device(device).type)
     hvd.init()
     store = dist.FileStore(hvd.broadcast_object(str(tmp_path / "store")), hvd.size())
     dist.init_process_group(backend, store=store, rank=hvd.rank(), world_size=hvd.size())
