@@ -445,7 +445,8 @@ def test_a_time_limit_a_dead_node_and_a_hang_do_not_change_the_weights(
     image = request.getfixturevalue("image") if "container" in scripts else None
     control = Job(cluster, tmp_path / "control", "minimal", source)
     control.ends_as("COMPLETED", 0)
-    options = {"slow_starts": 2, "image": image, "HPC_DL_HANG_TIMEOUT": "20"}
+    # TensorFlow can idle for more than 20 s while `fit` returns.
+    options = {"slow_starts": 2, "image": image, "HPC_DL_HANG_TIMEOUT": "90"}
     jobs = [Job(cluster, tmp_path / name, name, source, **options) for name in scripts]
 
     def update(job: Job, setting: str) -> None:
