@@ -15,4 +15,5 @@ trap '' USR1  # An early warning must not kill the job during its setup.
 
 # shellcheck disable=SC2016  # MPI needs these directories, whose names differ between nodes.
 start='exec apptainer exec --bind="$PWD,$HPC_DL_RUN_DIR,${TMPDIR:-/tmp}${PMIX_SERVER_TMPDIR:+,$PMIX_SERVER_TMPDIR}" "$@"'
-exec hpc-dl supervise srun --gpu-bind=none bash -c "$start" bash --nv train.sif python3 train.py "$@"
+exec hpc-dl supervise srun --cpus-per-task="$SLURM_CPUS_PER_TASK" --gpu-bind=none \
+    bash -c "$start" bash --nv train.sif python3 train.py "$@"

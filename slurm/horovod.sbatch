@@ -14,4 +14,4 @@ trap '' USR1  # An early warning must not kill the job during its setup.
 # Load modules and activate the Python environment here.
 
 export HPC_DL_COMM=horovod
-exec hpc-dl supervise srun --gpu-bind=none python3 train.py "$@"
+exec hpc-dl supervise srun --cpus-per-task="$SLURM_CPUS_PER_TASK" --gpu-bind=none python3 train.py "$@"

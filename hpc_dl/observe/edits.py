@@ -130,6 +130,8 @@ def _may_be_chain(task: str) -> bool:
 
     The last tasks of such a chain rightly find nothing left to train.
     """
+    if "singleton" in os.environ.get("SLURM_JOB_DEPENDENCY", ""):
+        return True
     try:
         shown = run_program(["scontrol", "--oneliner", "show", "job", task], timeout=30)
     except (OSError, subprocess.TimeoutExpired):  # Containers have no scontrol.

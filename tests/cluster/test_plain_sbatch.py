@@ -269,7 +269,8 @@ def test_other_endings(cluster: Cluster, tmp_path: Path, script: str) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("command", ["train.py", "-m train", "srun sh -c 'python3 train.py $0'"])
 def test_other_forms_of_the_command(cluster: Cluster, tmp_path: Path, command: str) -> None:
-    script = edited(tmp_path / "a", "srun --gpu-bind=none python3 train.py", command)
+    shipped = 'srun --cpus-per-task="$SLURM_CPUS_PER_TASK" --gpu-bind=none python3 train.py'
+    script = edited(tmp_path / "a", shipped, command)
     job = Job(cluster, tmp_path / "job", script, NUMPY, slow_starts=1)
     job.warn()
     job.ends_as("COMPLETED", 1)
@@ -292,9 +293,8 @@ def test_a_script_that_does_not_resume_cannot_overwrite_its_checkpoint(
 
 @pytest.mark.slow
 def test_a_script_that_starts_over_is_not_requeued_again(cluster: Cluster, tmp_path: Path) -> None:
-    # Hydra can give each start a new working directory.
-    source = "os.mkdir(str(start)); os.chdir(str(start))\n" + NUMPY
-    job = Job(cluster, tmp_path / "job", "srun", source, "--nodes=1", slow_starts=2)
+    script = edited(tmp_path / "a", "exec ", 'cd "$(mktemp -dp .)"; cp ../train.py .\nexec ')
+    job = Job(cluster, tmp_path / "job", script, NUMPY, "--nodes=1", slow_starts=2)
     job.warn()
     job.warn(1)
     job.ends_as("FAILED", 1)
@@ -384,6 +384,13 @@ def test_a_gpu_job_survives_a_dead_node_that_slurm_notices_late(
 
 
 @pytest.mark.slow
+def test_a_script_that_ignores_the_warning_is_named(cluster: Cluster, tmp_path: Path) -> None:
+    job = Job(cluster, tmp_path, "srun", "wait_for_warning(); time.sleep(600)")
+    job.warn()
+    job.wait_for("rank 0 had no Checkpointer or handler")
+
+
+@pytest.mark.slow
 def test_misplaced_commands_are_explained(cluster: Cluster, tmp_path: Path) -> None:
     def start(name: str, new: str) -> Job:
         script = edited(tmp_path / f"{name}.sbatch", "exec hpc-dl", new)
@@ -413,13 +420,15 @@ def test_an_array_requeues_only_the_task_that_has_stopped(cluster: Cluster, tmp_
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("array", "state"), [("1-2", "failed"), ("1-2%1", "finished")])
+@pytest.mark.parametrize(
+    ("array", "state"), [("1-2", "failed"), ("1-2%1", "finished"), ("1-2 -dsingleton", "finished")]
+)
 def test_only_a_chain_may_end_with_the_weights_of_another_task(
     cluster: Cluster, tmp_path: Path, array: str, state: str
 ) -> None:
     source = NUMPY.replace("finish(state", "    checkpoint.save(500)\nfinish(state")
     in_turn = ("--nodes=1", "--nodelist=h1", "--exclusive")
-    job = Job(cluster, tmp_path, "srun", source, f"--array={array}", *in_turn)
+    job = Job(cluster, tmp_path, "srun", source, *f"--array={array}".split(), *in_turn)
     job.wait_for_end()
     assert job.status(task="_1")["state"] == "finished"
     assert job.status(task="_2")["state"] == state

@@ -14,7 +14,7 @@ from hpc_dl.core.processes import read_proc
 from hpc_dl.errors import MissingComponentError, OptionError
 from hpc_dl.launch.slurm import jobs
 from hpc_dl.launch.slurm.render import STARTUP_SECONDS
-from hpc_dl.launch.slurm.scontrol import try_call
+from hpc_dl.launch.slurm.scontrol import call, try_call
 
 _RECOMMENDED = "#SBATCH --signal=B:USR1@300"
 #: The value of sbatch's option: ``[{R|B}:]SIGNAL[@SECONDS]``.
@@ -58,6 +58,8 @@ class BatchJob:
         excluded: The node list of ``--exclude``.
         warning: The signal before the limit, if the batch script requests one.
         receives_signals: Whether this process has replaced the batch script's shell.
+        folder: The directory in which the batch script has started, if it is known.
+        last_line: The batch script's last line that is not a comment, if it is known.
     """
 
     number: str
@@ -68,6 +70,8 @@ class BatchJob:
     excluded: str
     warning: WarningSignal | None
     receives_signals: bool
+    folder: str = ""
+    last_line: str = ""
 
     @property
     def is_warned_too_early(self) -> bool:
@@ -106,7 +110,7 @@ def find_batch_job(environ: Mapping[str, str]) -> BatchJob:
     script = try_call("scontrol", "write", "batch_script", number, "-") or ""
     if environ.get("SLURM_ARRAY_JOB_ID"):
         number = f"{environ['SLURM_ARRAY_JOB_ID']}_{environ['SLURM_ARRAY_TASK_ID']}"
-    shown = try_call("scontrol", "--oneliner", "show", "job", number) or ""
+    shown = call("scontrol", "--oneliner", "show", "job", number) or ""
     fields = jobs.parse_fields(shown)
     if fields.get("BatchFlag") == "0":
         raise OptionError(elsewhere)
@@ -121,7 +125,17 @@ def find_batch_job(environ: Mapping[str, str]) -> BatchJob:
         excluded=fields.get("ExcNodeList", "").replace("(null)", ""),
         warning=find_warning(script, environ),
         receives_signals=environ.get("SLURM_TASK_PID", own_pid) == own_pid,
+        folder=fields.get("WorkDir", ""),
+        last_line=find_last_line(script),
     )
+
+
+def find_last_line(script: str) -> str:
+    """Return the last line of a script that is not a comment, joined with those it continues."""
+    for line in reversed(script.replace("\\\n", " ").splitlines()):
+        if line.strip() and not line.lstrip().startswith("#"):
+            return line
+    return ""
 
 
 def find_warning(script: str, environ: Mapping[str, str]) -> WarningSignal | None:
@@ -151,12 +165,18 @@ def check_job(job: BatchJob) -> list[str]:
         problems.append(
             "Slurm does not allow this job to be requeued, so it ends at its time limit, a "
             "preemption or a node failure. Add `#SBATCH --requeue`; if the cluster forbids that, "
-            "queue the script several times with `sbatch --dependency=singleton`"
+            "choose a fixed --run-dir, and queue the script several times with "
+            "`sbatch --dependency=singleton`"
         )
     if not job.receives_signals:
         problems.append(
             "Slurm sends its warning to the shell of the batch script, which does not pass it on "
             "and may die of it; write `exec hpc-dl supervise ...`, without a pipe"
+        )
+    elif job.last_line and "supervise" not in job.last_line:
+        problems.append(
+            "`exec` has replaced the shell, so nothing after this command in the batch script will "
+            "run. Put later steps into a job with `--dependency=afterok:JOB`"
         )
     warning = job.warning
     if warning is None:

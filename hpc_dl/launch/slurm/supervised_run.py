@@ -54,7 +54,9 @@ def supervise(
         supervisor.write(problem)
     if run is None:
         name = re.sub(r"[^\w.-]+", "-", environ.get("SLURM_JOB_NAME", "job"))
-        run = Path("runs", f"{name}-{environ['SLURM_JOB_ID']}")
+        # The script may have changed to a node's own disk, or to a new directory in each start.
+        folder = job.folder if os.access(job.folder, os.W_OK) else os.curdir
+        run = Path(folder, "runs", f"{name}-{environ['SLURM_JOB_ID']}")
     run = run.absolute()
     earlier_jobs = _check_run_directory(run, job)
     started = user_command.with_launcher(command, environ)
@@ -148,7 +150,8 @@ def _describe_command(command: Sequence[str], run: Path, environ: Mapping[str, s
             "the command does not start its ranks with `python SCRIPT.py` or `python -m MODULE`, "
             "so hangs, most device errors and a script that starts over go unnoticed. Prefer "
             "`srun python train.py` with one task per GPU, which also sets the variables of "
-            "torchrun"
+            "torchrun. A shell script with several stages needs `set -e`, or it goes on after "
+            "a stage has stopped"
         )
     elif user_command.is_python(command[0]) and environ.get("SLURM_TASKS_PER_NODE", "1") != "1":
         supervisor.write(

@@ -297,6 +297,7 @@ class Supervisor:
         self.evidence, self.log_offset = Evidence(self.options.run), file_size(LOG)
         script = self.start_script({})
         deadline = failed_at = float("inf")
+        has_warned = False
         while True:
             if self.has_postponed and time.time() >= self.options.earliest_stop:
                 self.has_postponed = False
@@ -304,6 +305,12 @@ class Supervisor:
             waited = signal.sigtimedwait(SIGNALS, KILL_TIMEOUT / 8)
             # If this process was suspended past the timeout, CPython returns uninitialized memory.
             if waited is None or waited.si_signo not in SIGNALS:
+                if self.signalled and not has_warned and run_files.UNHANDLED in self.marks():
+                    has_warned = True
+                    write(
+                        "when it was asked to save, rank 0 had no Checkpointer or handler for "
+                        "SIGUSR1. Its child processes, such as those of mp.spawn, get no request"
+                    )
                 # srun and mpirun may wait forever for a node that is cut off.
                 if time.monotonic() > deadline:
                     self.is_stuck = True

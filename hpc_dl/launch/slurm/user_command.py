@@ -82,11 +82,5 @@ def set_defaults(command: Sequence[str], environ: dict[str, str]) -> None:
     environ.setdefault("SLURM_KILL_BAD_EXIT", "1")
     environ.setdefault("SLURM_WAIT", "0")
     cores = environ.get("SLURM_CPUS_PER_TASK")
-    if not cores:
-        return
-    if WORKER in command:  # The ranks of torchrun share the cores of one task.
+    if cores and WORKER in command:  # The ranks of torchrun share the cores of one task.
         environ.setdefault("OMP_NUM_THREADS", cores)
-    # Some versions of srun do not inherit the option. The srun with which mpirun starts its daemons
-    # must not get it, because all ranks of a node would then share those cores.
-    if os.path.basename(command[0]) == "srun":
-        environ.setdefault("SRUN_CPUS_PER_TASK", cores)

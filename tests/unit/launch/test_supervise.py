@@ -12,7 +12,7 @@ from hpc_dl.errors import OptionError
 from hpc_dl.launch.restarts.ending import FAILED, HANG, SIGNAL, STOPPED, Ending
 from hpc_dl.launch.restarts.policy import END, RESTART, Restarts, decide
 from hpc_dl.launch.slurm import record
-from hpc_dl.launch.slurm.batch_job import BatchJob, check_job, find_warning
+from hpc_dl.launch.slurm.batch_job import BatchJob, check_job, find_last_line, find_warning
 from hpc_dl.launch.slurm.user_command import WORKER, set_defaults, with_worker
 
 ROOT = Path(__file__).parents[3]
@@ -53,12 +53,18 @@ def test_a_program_that_is_not_a_rank_gets_no_worker(command):
     assert with_worker(shlex.split(command)) is None
 
 
-@pytest.mark.parametrize("launcher", ["srun", "mpirun"])
-def test_defaults_yield_to_the_user_and_do_not_confine_the_daemons_of_mpirun(launcher):
+def test_defaults_yield_to_the_user():
     environ = {"SLURM_CPUS_PER_TASK": "8", "OMP_NUM_THREADS": "2"}
-    set_defaults([launcher, "python", "-m", WORKER, "train.py"], environ)
+    set_defaults(["srun", "python", "-m", WORKER, "train.py"], environ)
     assert environ["OMP_NUM_THREADS"] == "2"
-    assert ("SRUN_CPUS_PER_TASK" in environ) == (launcher == "srun")
+    assert environ["SLURM_KILL_BAD_EXIT"] == "1"
+
+
+@pytest.mark.parametrize(("rest", "count"), [(" \\\n --lr 1\n\n# the end\n", 0), ("\ncp a b", 1)])
+def test_lines_after_exec_get_a_warning(rest, count):
+    script = "#SBATCH --signal=B:USR1\nexec hpc-dl supervise train.py" + rest
+    problems = check_job(replace(job_with(script), last_line=find_last_line(script)))
+    assert sum("nothing after this command" in text for text in problems) == count
 
 
 @pytest.mark.parametrize(
