@@ -11,6 +11,7 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass
 from importlib import import_module, metadata
 from pathlib import Path
+from site import PREFIXES
 from typing import Any, Literal
 
 import click
@@ -133,6 +134,9 @@ def run_checks() -> Iterator[Finding]:
     """Run all checks, starting with the quick ones."""
     yield Finding("hpc_dl", f"{__version__} in {sys.prefix}")
     yield Finding("Python", f"{platform.python_version()} on {platform.platform()}")
+    if sys.prefix != sys.base_prefix and sys.base_prefix in PREFIXES:  # --system-site-packages
+        advice = "to keep its packages, give pip the `-c module.txt` of docs/install.md"
+        yield Finding("environment", f"on top of {sys.base_prefix}; {advice}")
     yield Finding("cores", str(cores()))
     yield _check_shared_memory()
     frameworks = [f for f in (toolchain.find_torch(), toolchain.find_tensorflow()) if f]
