@@ -11,9 +11,11 @@ from pathlib import Path
 
 import click
 
+from hpc_dl.checkpoint.rehearsal.advice import AFTER_ERROR
 from hpc_dl.checkpoint.rehearsal.records import (
     PLAN,
     RUN,
+    Loop,
     Plan,
     Record,
     copy_run,
@@ -178,14 +180,17 @@ def _rehearse(request: Request, plan: Plan, root: Path) -> Verdict:
         rest = Plan(total - saved + (0 if first[0].was_stopped else 1), [])
         shutil.rmtree(root / RUN)
         copy_run(copies[saved], root / RUN)
-        return _start(request, rest, Path(tempfile.mkdtemp(dir=root)), "The resumed script")
+        advice = AFTER_ERROR if first[0].steps[saved].loop == Loop.TORCH else ""
+        return _start(request, rest, Path(tempfile.mkdtemp(dir=root)), "The resumed script", advice)
 
     code, lines = judge(first, usable, resume)
     return Verdict(code, lines + [f"Warning: {text}" for text in other_omissions(first)])
 
 
-def _start(request: Request, plan: Plan, folder: Path, subject: str) -> list[Record]:
-    """Run the script once, and return the records of its ranks."""
+def _start(
+    request: Request, plan: Plan, folder: Path, subject: str, advice: str = ""
+) -> list[Record]:
+    """Run the script once, and return the records of its ranks. ``advice`` follows an error."""
     (folder / PLAN).write_text(json.dumps(plan))
     variables = {**request.environment, REHEARSAL: str(folder), RUN_DIR: str(folder.parent / RUN)}
     request = replace(request, environment=variables)
@@ -198,7 +203,7 @@ def _start(request: Request, plan: Plan, folder: Path, subject: str) -> list[Rec
             "or has a CheckpointCallback, raise --timeout or lower --steps."
         )
     if result.code and not (result.code == os.EX_TEMPFAIL and records[0].was_stopped):
-        raise LaunchError(f"{subject} failed after {steps}: {result.message}")
+        raise LaunchError(f"{subject} failed after {steps}: {result.message}\n{advice}".rstrip())
     if len({len(record.steps) for record in records}) > 1:
         raise LaunchError(f"{subject} must report the same steps on every rank, but did not.")
     return records

@@ -271,8 +271,9 @@ def test_mistakes_in_a_loop_are_named():
     assert "same one" in warnings()
     stale = iter(loader)
     next(stale)
-    assert [list(loader.epochs(n)) for n in (2, 3, 3)] == [[0, 1], [2], []]
-    assert "loader.epochs(6)" in warnings()
+    assert [list(loader.epochs(n)) for n in (2, 3)] == [[0, 1], [2]]
+    with pytest.raises(OptionError, match=r"loader.epochs\(6\)"):
+        next(loader.epochs(3))
     with pytest.raises(OptionError, match="cannot continue"):
         next(stale)
     for epoch in loader.epochs(4):

@@ -27,6 +27,18 @@ operations in map() do not resume, even with a seed. Move such layers into the m
 tf.image.stateless_random_* or tf.random.stateless_* in augment(sample, seed):
     seeds = tf.data.Dataset.random(seed + hvd.rank(), rerandomize_each_iteration=True).batch(2)
     data = tf.data.Dataset.zip(data, seeds).map(augment)"""
+_DESPITE_LOADER = """\
+The cause is one of these:
+- The dataset keeps state, such as a counter or a cache of augmented samples. Let a sample depend
+  only on its index, the epoch and the global generators.
+- The loop fetches a batch ahead. Fetch it after checkpoint.step(); the workers prefetch anyway.
+- A second loader is not tracked. Track an hvd.DataLoader for each dataset.
+- A counter that is not restored decides when to read or validate. Keep it in a tracked dict."""
+#: For a script that fails only after a resume.
+AFTER_ERROR = """\
+The first start did not fail there. A resumed script begins within an epoch, without the variables
+of its earlier steps. Keep those in a tracked dict, and number the batches of an hvd.DataLoader by:
+    for index, batch in enumerate(loader, loader.sampler.step):"""
 _KERNELS = """\
 On GPUs, rule out nondeterministic kernels: rehearse with CUDA_VISIBLE_DEVICES= or call
     torch.use_deterministic_algorithms(True)"""
@@ -123,11 +135,7 @@ def for_data(loop: Loop, data: Data, is_reproducible: bool) -> list[str]:
             lines.append("The loader has workers, whose random state no checkpoint contains.")
         lines.append(ADVICE[loop].data)
     elif not lines:
-        lines.append(
-            "Likely cause: the dataset keeps state, such as a counter or a cache of augmented "
-            "samples, or a second loader is not tracked. Let a sample depend only on its index, "
-            "the epoch and the global generators, and track an hvd.DataLoader for each dataset."
-        )
+        lines.append(_DESPITE_LOADER)
     return lines
 
 

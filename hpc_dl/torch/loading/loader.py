@@ -6,6 +6,7 @@ file decides which iterations, or *passes*, move the position.
 
 import inspect
 import logging
+import sys
 from collections.abc import Callable, Collection, Generator, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, TypeVar
@@ -125,16 +126,20 @@ class DataLoader(data.DataLoader[T_co]):
         The epochs of all stages are numbered together: after ``epochs(3)``, ``epochs(5)`` yields 3
         and 4. Iterations without ``checkpoint.step()``, such as an evaluation on the training data,
         use up no epoch.
+
+        Raises:
+            OptionError: An earlier stage has already reached ``stop``.
         """
         self._end_passes()
         self._rewind()
         first = self._sampler.epoch
         if 0 < stop <= min(first, self._stage_end):
-            _warn(
-                f"loader.epochs({stop}) trains nothing, because an earlier loop has reached epoch "
-                f"{first}. Pass the total of all stages, as in loader.epochs({first + stop})"
+            raise OptionError(
+                f"loader.epochs({stop}) would train nothing, because an earlier loop has reached "
+                f"epoch {first}. Create a new loader for each stage, or pass the total of all "
+                f"stages, as in loader.epochs({first + stop})"
             )
-        elif self._stage_end and first < stop and _rank() == 0:
+        if self._stage_end and first < stop and _rank() == 0:
             log.info("loader.epochs(%d) continues with epoch %d", stop, first)
         self._stage_end = stop
         while (epoch := self._sampler.epoch) < stop:
@@ -155,6 +160,8 @@ class DataLoader(data.DataLoader[T_co]):
     def __iter__(self) -> Iterator[Any]:  # type: ignore[override]
         """Yield this rank's remaining batches of the epoch."""
         own = self._begin_pass()
+        # An iterator in a global variable is closed only after Python has cleared the modules.
+        is_finalizing = sys.is_finalizing
         try:
             for batch in own.batches:
                 own.yielded += 1
@@ -163,7 +170,8 @@ class DataLoader(data.DataLoader[T_co]):
                     self._return_to(own)
             own.is_complete = True
         finally:
-            self._end_pass(own)
+            if not is_finalizing():
+                self._end_pass(own)
 
     # --- passes ---------------------------------------------------------------------------
 

@@ -116,12 +116,30 @@ def test_a_scheduler_of_the_first_epoch():
             },
             "private generator: `g`",
         ),
+        (
+            {
+                "in loader:": "in (x for x, _ in __import__('itertools').pairwise(loader)):",
+                "return 16": "return 48",
+            },
+            "fetches a batch ahead",
+        ),
         ({"loader.epochs(2)": "range(2)"}, "loader.epochs(epochs)"),
         ({", loader=loader": ""}, "track(loader=loader)"),
     ],
 )
 def test_other_mistakes_with_the_data(mistake, phrase):
     follow_advice(SCRIPT, mistake, [phrase])
+
+
+@pytest.mark.slow
+def test_a_script_that_fails_only_after_a_resume():
+    mistake = {
+        "import copy": "from hpc_dl.errors import DataError",
+        "x in loader:": "index, x in enumerate(loader):",
+        "decay.step()": "if index != 3: raise DataError('the epoch was short')",
+    }
+    advice = "enumerate(loader, loader.sampler.step)"
+    follow_advice(SCRIPT, mistake, [advice], {"enumerate(loader)": advice}, code=2)
 
 
 def test_no_name_is_exempt():
