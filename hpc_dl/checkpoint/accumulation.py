@@ -17,6 +17,9 @@ from hpc_dl.core.dynamo import inlined
 class _OptimizerWatch:
     """Notices the updates of one optimizer."""
 
+    #: Tells a sharded optimizer that the hook need not wait for the all-gather.
+    reads_weights = False
+
     def __init__(self, optimizer: Any):
         self.has_updated = False
         self.passes = 0
@@ -95,6 +98,16 @@ class Accumulation:
             self._began = None
         elif self._began is None:
             self._began = time.monotonic()
+
+    def end_epoch(self) -> None:
+        """Keep an update after an epoch's last step from counting for the next step."""
+        if any(watch.has_updated for watch in self._watches.values()):
+            self.end_step()
+
+    def has_uncounted_step(self) -> bool:
+        """Return whether a backward pass and an update have followed the last step."""
+        has_updated = any(watch.has_updated for watch in self._watches.values())
+        return has_updated and self._count_gradients() != self._gradients
 
     def is_under_way(self) -> bool:
         """Return whether the last step has left gradients that a later update will apply."""

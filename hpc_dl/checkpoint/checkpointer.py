@@ -185,7 +185,7 @@ class Checkpointer:
             folder, group, membership, tracked, monitor, rollbacks, interval, retention, async_save
         )
         self._accumulation = Accumulation(tracked, monitor.count_gradients)
-        self._exchange = StatusExchange(session, monitor, self._accumulation)
+        self._exchange = StatusExchange(session, monitor, self._accumulation, keep_every)
         self._shutdown = Shutdown(session, monitor, unsaved)
         self._on_divergence = DivergenceHandler(
             session, self._shutdown, tracked, monitor, rollbacks, unsaved
@@ -375,7 +375,7 @@ class Checkpointer:
         if self._rehearsal is not None:
             self._rehearsal.has_steps = True
             self._record_for_rehearsal(step)
-        tracked: Iterable[Any] = self._tracked.by_name.values()
+        tracked: Iterable[Any] = [*self._tracked.by_name.values(), *self._tracked.loaders()]
         loops = [thing for thing in tracked if getattr(thing, "at_epoch_end", None) is not None]
         if loops and all(loop.at_epoch_end for loop in loops):
             session.deferred = step, synchronised
@@ -395,6 +395,7 @@ class Checkpointer:
         """Run the part of ``step`` that was deferred past the end of an epoch."""
         deferred, self._session.deferred = self._session.deferred, None
         if deferred is not None:
+            self._accumulation.end_epoch()
             with clock.saving():
                 self._step(*deferred)
 
@@ -479,6 +480,7 @@ class Checkpointer:
             loader._before_save()
         if step is None:
             step = self._completed
+            self._omissions.check_count()
             # Ranks with uneven batches may not agree on whether the loop continues.
             ends = [getattr(x, "at_epoch_end", None) for x in self._tracked.objects()]
             if self._any_accumulates(continues=False in ends):

@@ -274,6 +274,17 @@ class OmissionChecks:
                 "checkpoint.track(loader=loader) for an hvd.DataLoader",
             )
 
+    def check_count(self) -> None:
+        """Check that a ``save()`` without a step stores the number of completed steps."""
+        # A loop over a loader resumes from the loader's position instead.
+        if self._accumulation.has_uncounted_step() and not self._tracked.loaders():
+            self._warn(
+                "count",
+                "checkpoint.save() follows training that checkpoint.step() has not counted, so "
+                "restore() will return too low a step. Call step() before save(), or pass the "
+                "number of completed steps",
+            )
+
     def before_save(self) -> None:
         """Check that a save which cannot wait loses no gradients."""
         if self._group.comm.rank == 0 and self._accumulation.is_under_way():

@@ -146,7 +146,8 @@ class RollbackLog:
             raise OptionError(
                 "on_divergence='rollback', but this loop cannot skip a batch. Track a "
                 "ShardedSampler and iterate over sampler.count(loader), or begin each step with "
-                "`if checkpoint.skips(step): continue`"
+                "`if checkpoint.skips(step): continue`. An hvd.DataLoader must be tracked under a "
+                "name of its own, not in a dict"
             )
         counted, self.skip_list.counted = self.skip_list.counted, []
         self._history.append((previous, step, counted))

@@ -21,11 +21,17 @@ class StatusExchange:
         session: Provides the schedule, the state of the last save, and the stop signals.
         monitor: Provides the health of this rank's parameters.
         accumulation: Tells whether a save has to wait for an update.
+        keep_every: The multiples of this step are kept for good, so no later save can replace one.
     """
 
     def __init__(
-        self, session: SaveSession, monitor: DivergenceMonitor, accumulation: Accumulation
+        self,
+        session: SaveSession,
+        monitor: DivergenceMonitor,
+        accumulation: Accumulation,
+        keep_every: int | None,
     ):
+        self._keep_every = keep_every
         self._accumulation = accumulation
         self._is_save_requested = False
         self.waiting_since: int | None = None
@@ -84,6 +90,8 @@ class StatusExchange:
                 status = status._replace(save=True)
             waited = 0 if self.waiting_since is None else step - self.waiting_since
             may_wait = not synchronised and waited < _LONGEST_ACCUMULATION
+            if self._keep_every and step % self._keep_every == 0:
+                may_wait = False
             agreed = status._replace(
                 save=status.save or self._is_save_requested,
                 is_accumulating=may_wait and self._accumulation.is_under_way(),

@@ -131,6 +131,54 @@ def test_a_compiled_update_is_noticed(folder):
     assert saved_steps(folder) == [6, 8, 10]
 
 
+@pytest.mark.parametrize(("keep_every", "saved"), [(None, [2, 3, 5, 6]), (4, [2, 3, 4, 5, 6])])
+def test_an_update_for_the_rest_of_an_epoch(folder, keep_every, saved):
+    """It does not count for the next pass. A step that is kept for good cannot wait, however."""
+    model, optimizer = build(None)
+    loader = hvd.DataLoader(torch.randn(3 * hvd.size(), 4))
+    with Checkpointer(folder, every_steps=1, keep=9, keep_every=keep_every) as checkpoint:
+        checkpoint.track(model=model, optimizer=optimizer, loaders={"train": loader}).restore()
+        for _ in loader.epochs(2):
+            for i, x in enumerate(loader):
+                model(x).sum().backward()
+                if i == 1:
+                    optimizer.step()
+                    optimizer.zero_grad()
+                checkpoint.step()
+            optimizer.step()
+            optimizer.zero_grad()
+        if hvd.rank() == 0:  # as for an export; it must start no collective
+            next(iter(loader))
+        hvd.barrier()
+    assert saved_steps(folder) == saved
+    assert ("accumulated" in warnings()) == bool(keep_every)
+
+
+@pytest.mark.parametrize("is_counted", [True, False])
+def test_a_save_of_an_uncounted_step_warns(folder, is_counted):
+    model, optimizer = build(None)
+    with Checkpointer(folder).track(model=model, optimizer=optimizer) as checkpoint:
+        checkpoint.restore()
+        model.weight.sum().backward()
+        optimizer.step()
+        if is_counted:
+            checkpoint.step()
+        checkpoint.save()
+    assert ("has not counted" in warnings()) != is_counted
+
+
+def test_tracking_keeps_the_overlap_of_a_sharded_optimizer(folder, monkeypatch):
+    model, optimizer = build({"shard": "gradients"})
+    waits = []
+    with Checkpointer(folder).track(model=model, optimizer=optimizer), monkeypatch.context() as m:
+        optimizer.gather_during_forward(model)
+        model(torch.ones(4)).sum().backward()
+        m.setattr(optimizer, "wait", lambda: waits.append(1))
+        optimizer.step()
+    optimizer.wait()
+    assert not waits
+
+
 def test_counting_continues_from_the_last_number(folder):
     for first in (10, None):
         with Checkpointer(folder).track(values={"a": 1}) as checkpoint:

@@ -465,7 +465,7 @@ class ShardedSampler:
 
     # --- counting steps -------------------------------------------------------------------
 
-    def count(self, loader: Iterable[T]) -> "CountedBatches[T]":
+    def count(self, loader: Iterable[T]) -> Iterator[T]:
         """Yield the remaining batches of the epoch, counting each one as a completed step.
 
         Inside the loop, ``state_dict()`` already includes the current batch, so save after the
@@ -477,17 +477,13 @@ class ShardedSampler:
         Args:
             loader: A loader that uses this sampler. It may prefetch any number of batches.
 
-        Returns:
-            A generator whose ``len`` is that of a whole epoch, as a loader's is. With ``budget``,
-            it has none.
-
         Raises:
             OptionError: The loader's batches differ from the sampler's, or the position was changed
                 inside the loop.
         """
         if getattr(loader, "_sampler", None) is self and hasattr(loader, "epochs"):
             raise OptionError("an hvd.DataLoader counts its own batches; iterate without count()")
-        return CountedBatches(self, self._count(loader, explains=True))
+        return self._count(loader, explains=True)
 
     def _is_own(self, sampler: object) -> bool:
         return sampler is self or (isinstance(sampler, Batches) and sampler._sampler is self)
@@ -985,28 +981,6 @@ def _check_batching(
             f"balance={balance} is not supported with costs, because it measures speeds in "
             "samples per second; omit one"
         )
-
-
-class CountedBatches(Generator[T, None, None]):
-    """The result of `ShardedSampler.count`: a generator with a length, for progress bars."""
-
-    def __init__(self, sampler: ShardedSampler, batches: Generator[T, None, None]):
-        self._sampler = sampler
-        self._batches = batches
-
-    def __len__(self) -> int:
-        if self._sampler._budget is not None:  # list() and tqdm ask, and it can take minutes.
-            raise TypeError("count() has no len() with a budget; use len(sampler.batches)")
-        return len(self._sampler.batches)
-
-    def __bool__(self) -> bool:
-        return True
-
-    def send(self, value: None) -> T:
-        return self._batches.send(value)
-
-    def throw(self, *error: Any) -> T:
-        return self._batches.throw(*error)
 
 
 class Batches:

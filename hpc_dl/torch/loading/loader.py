@@ -187,7 +187,8 @@ class DataLoader(data.DataLoader[T_co]):
             outer = None
         last = self._last_pass()
         trained = outer or (last if self._epoch is not None and last and last.trains else None)
-        if trained is None and self._epoch is None:
+        # After `epochs` has ended, one rank alone may look at a batch, as for an export.
+        if trained is None and self._epoch is None and not self._stage_end:
             self._run_deferred()
         undo = sampler._bookmark()
         if trained is not None:

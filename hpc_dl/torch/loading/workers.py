@@ -50,6 +50,7 @@ def torch_loader(
     settings: DataLoader[Any], batches: Dataset[Any], seed: bytes, **options: Any
 ) -> DataLoader[Any]:
     """Return a loader with the workers of ``settings``, over a dataset of collated batches."""
+    generator = torch.Generator(torch.get_default_device())  # torch draws on that device.
     return DataLoader(
         batches,
         batch_size=None,
@@ -62,7 +63,7 @@ def torch_loader(
         multiprocessing_context=settings.multiprocessing_context,
         prefetch_factor=settings.prefetch_factor if settings.num_workers else None,
         # Without a generator, each start would draw one of the model's random numbers.
-        generator=torch.Generator().manual_seed(int.from_bytes(seed[:8])),
+        generator=generator.manual_seed(int.from_bytes(seed[:8])),
         **options,
     )
 

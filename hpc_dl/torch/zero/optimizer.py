@@ -122,7 +122,9 @@ class ShardedOptimizer(torch.optim.Optimizer):
         if self._forward is not None:
             self._forward.begin()
         for hook in hooks:
-            self.wait()
+            owner = getattr(hook, "__self__", None)
+            if getattr(owner, "reads_weights", True):
+                self.wait()
             hook(self, (self, closure), {})
         return result
 

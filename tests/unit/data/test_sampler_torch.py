@@ -1,5 +1,6 @@
 """The sampler under torch's DataLoader, which reads ahead."""
 
+import inspect
 import subprocess
 import sys
 import time
@@ -169,7 +170,7 @@ class Augmented(Dataset[float]):
         return SAMPLES
 
 
-def test_count_has_a_length_and_sees_the_loader_in_a_wrapper():
+def test_count_is_a_generator_and_sees_the_loader_in_a_wrapper():
     class Progress:
         def __init__(self, iterable):
             self.iterable = iterable
@@ -183,6 +184,6 @@ def test_count_has_a_length_and_sees_the_loader_in_a_wrapper():
     sampler.advance()
     before = generator.get_state()
     counted = sampler.count(Progress(loader))
-    assert len(counted) == len(loader) == 3
+    assert inspect.isgenerator(counted)  # Keras accepts no other iterator.
     assert len(list(counted)) == 2
     assert torch.equal(generator.get_state(), before)
