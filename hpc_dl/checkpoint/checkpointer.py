@@ -762,6 +762,8 @@ class Checkpointer:
             self._on_divergence.check_last_steps()
             if not (self._never_saves or self.unfinished or self.divergence):
                 self._omissions.at_end(self._session.last_step, self._session.writer.last_complete)
+            if self._rehearsal is not None:
+                self._rehearsal.closing(self._session.directory.root, self._tracked)
             self._shutdown.close_communicator()
         finally:
             self._accumulation.close()

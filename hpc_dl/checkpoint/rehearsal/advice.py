@@ -32,8 +32,14 @@ The cause is one of these:
 - The dataset keeps state, such as a counter or a cache of augmented samples. Let a sample depend
   only on its index, the epoch and the global generators.
 - The loop fetches a batch ahead. Fetch it after checkpoint.step(); the workers prefetch anyway.
-- A second loader is not tracked. Track an hvd.DataLoader for each dataset.
+- A second loader is not tracked. Track an hvd.DataLoader for each dataset. That shards the data,
+  so all-reduce validation metrics.
 - A counter that is not restored decides when to read or validate. Keep it in a tracked dict."""
+#: For a script whose steps are exact, but whose final weights are not.
+BEST_WEIGHTS = """\
+Likely cause: the script loads its best weights, but does not track them or their score. Add:
+    best = {"score": 0.0, "weights": copy.deepcopy(model.state_dict())}
+    checkpoint.track(best=best)  # before restore(); then assign to the dict's entries"""
 #: For a script that fails only after a resume.
 AFTER_ERROR = """\
 The first start did not fail there. A resumed script begins within an epoch, without the variables
@@ -121,7 +127,7 @@ def for_data(loop: Loop, data: Data, is_reproducible: bool) -> list[str]:
     if not is_reproducible:
         lines.append(
             "Two resumes also read different batches. Seed whatever creates, splits or shuffles "
-            "the data, with a seed that is the same in every start."
+            "the data, with a seed that is the same in every start and on every rank."
         )
     if data.generators:
         names = shortened([f"`{name}`" for name in data.generators])

@@ -7,6 +7,7 @@ import shutil
 import sys
 import time
 import weakref
+from contextlib import suppress
 from pathlib import Path
 
 from hpc_dl.checkpoint.coordination import all_maxima, job_group
@@ -28,6 +29,7 @@ from hpc_dl.checkpoint.rehearsal.records import (
 from hpc_dl.checkpoint.tracked import TrackedObjects
 from hpc_dl.core import omissions
 from hpc_dl.core.arrays import TensorShard
+from hpc_dl.core.stopping.shutdown import at_clean_exit
 from hpc_dl.errors import Interrupted
 from hpc_dl.health.instrumentation import observed, watch_loaders
 from hpc_dl.world import current, is_initialized
@@ -57,6 +59,7 @@ class Recorder:
         self._tracked = weakref.WeakSet[TrackedObjects]()
         self._owners = weakref.WeakSet[object]()
         self._stage = 0
+        self._closed = 0
         self._earlier_steps = 0
         """The steps before the stage from which `Plan.saves` counts."""
         self._batches = BatchLog()
@@ -160,6 +163,28 @@ class Recorder:
                     shutil.rmtree(copies[count])
             copy_run(self._run, self._folder / str(self._count))
         comm.barrier()
+
+    def closing(self, directory: Path, tracked: TrackedObjects) -> None:
+        """Record the final parameters, which a script may replace with its best ones."""
+        kind = getattr(sys.modules.get("torch.nn"), "Parameter", None)
+        parameters = {
+            name: x
+            for name, x in tracked.named_parameters()
+            if type(x) is kind and not (x.is_sparse or x.is_meta)
+        }
+        rank = job_group().comm.rank
+
+        def record() -> None:
+            # Sharding frees the storage of a parameter.
+            whole = {name: x for name, x in parameters.items() if x.untyped_storage().nbytes()}
+            hashes = {name: fingerprint(x.detach()).text for name, x in whole.items()}
+            with suppress(FileNotFoundError):  # The rehearsal has ended.
+                write_event(self._folder, rank, "result", {str(directory): hashes})
+
+        record()
+        self._closed += 1
+        if self._closed <= RESUMED_STAGES:  # The models of many folds would fill the GPU.
+            at_clean_exit(record)
 
     def _write(self, kind: str, value: object) -> None:
         write_event(self._folder, job_group().comm.rank, kind, value)

@@ -102,6 +102,8 @@ class Record:
     """The kind and the message of each omission that the run has named."""
     was_stopped: bool = False
     """Whether the rehearsal has ended the script."""
+    results: dict[str, dict[str, str]] = field(default_factory=dict)
+    """For a checkpoint directory, the hashes of its models' parameters when the script ended."""
 
 
 def write_event(folder: Path, rank: int, kind: str, value: object) -> None:
@@ -124,6 +126,8 @@ def read_record(folder: Path, rank: int) -> Record:
                 record.steps.append(step)
             elif kind == "directory":
                 record.directories.append(value)
+            elif kind == "result":
+                record.results.update(value)
             elif kind == "warning":
                 record.warnings.append(tuple(value))
             else:

@@ -17,7 +17,7 @@ from hpc_dl.checkpoint.rehearsal.comparison import (
     relative_size,
     state_differences,
 )
-from hpc_dl.checkpoint.rehearsal.records import RESUMED_STAGES, Record, Step
+from hpc_dl.checkpoint.rehearsal.records import RESUMED_STAGES, Loop, Record, Step
 from hpc_dl.core.text import plural, shortened
 
 EXACT, NOT_EXACT, UNDECIDED = range(3)
@@ -174,7 +174,23 @@ def _check_resume(first: list[Record], saved: int, middle: int, resume: Resume) 
             f"The first start trained until {step_name(last)}, but the resumed one {ending}."
         )
         lost.append(ADVICE[last.loop].position)
+    if not lost and not doubts and expected[0][-1].loop == Loop.TORCH:
+        lost += _other_result(first[0], second[0])
     return _Findings(lost, doubts, notes)
+
+
+def _other_result(first: Record, second: Record) -> list[str]:
+    """Describe the parameters with which two starts end differently, despite equal steps."""
+    paths = [
+        path
+        for directory, hashes in second.results.items()
+        for path, digest in hashes.items()
+        if first.results.get(directory, {}).get(path, digest) != digest
+    ]
+    if not paths:
+        return []
+    heading = f"All steps were equal, but a resume ends with other weights: {shortened(paths)}."
+    return [heading, advice.BEST_WEIGHTS]
 
 
 def _explain(

@@ -142,6 +142,17 @@ def test_a_script_that_fails_only_after_a_resume():
     follow_advice(SCRIPT, mistake, [advice], {"enumerate(loader)": advice}, code=2)
 
 
+def test_best_weights_that_are_loaded_after_the_last_step():
+    best = 'best = {"score": 0.0, "weights": copy.deepcopy(model.state_dict())}'
+    mistake = {
+        "# setup": f"{best}  # tracked?",
+        "decay.step()": "if epoch == 0: best['weights'] = copy.deepcopy(model.state_dict())",
+        "checkpoint.save()": "checkpoint.save(); model.load_state_dict(best['weights'])",
+    }
+    advice = "checkpoint.track(best=best)"
+    follow_advice(SCRIPT, mistake, ["other weights", best, advice], {"# tracked?": f"; {advice}"})
+
+
 def test_no_name_is_exempt():
     mistake = {
         "# setup": "seen = []; run = {'losses': 0, 'fit': {'n': 0}}; checkpoint.track(run=run)",
