@@ -98,6 +98,8 @@ def setup(monkeypatch: pytest.MonkeyPatch) -> Setup:
     ],
 )
 def test_choice_and_its_reason(setup: Setup, machine: Machine, spec: str, reason: str) -> None:
+    if spec == "torch":
+        pytest.importorskip("torch")
     setup(machine)
     choice = choose("torch")
     assert choice.spec == spec

@@ -74,6 +74,7 @@ def test_arrays_of_any_size_and_type(size: int) -> None:
     run(size, check)
 
 
+@pytest.mark.skipif(not hasattr(os, "memfd_create"), reason="this Python was built without it")
 def test_arrays_in_files_are_reduced_where_they_lie() -> None:
     def check(comm: NodeCollectives) -> None:
         descriptor = os.memfd_create("test")

@@ -167,6 +167,8 @@ def test_ranks_of_each_launcher(monkeypatch: pytest.MonkeyPatch, rank: Rank) -> 
     monkeypatch.setattr(
         choice, "installed_horovod", lambda: HorovodBuild(frozenset({"torch"}), nccl=False)
     )
+    if rank.communicator == "torch":
+        pytest.importorskip("torch")
     assert choose("torch").spec == rank.communicator
 
 
