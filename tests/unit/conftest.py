@@ -94,5 +94,5 @@ def no_timer_ends_a_later_test() -> Iterator[None]:
 def later_tests_can_compile() -> Iterator[None]:
     """Ranks that are threads share the compiler's stance, and may restore it in the wrong order."""
     yield
-    if "torch._dynamo" in sys.modules:
+    if hasattr(sys.modules.get("torch._dynamo"), "set_stance"):  # torch 2.5 has no stances.
         sys.modules["torch._dynamo"].set_stance("default")

@@ -69,7 +69,9 @@ class ShardedGradient(torch.Tensor):
 
     @property
     def _owner(self) -> VisibleGradients:
-        if (owner := self._weak_owner()) is None:
+        # In torch 2.5, the proxy loses its attributes when its owner is garbage collected.
+        owner = self._weak_owner() if "_weak_owner" in vars(self) else None
+        if owner is None:
             raise UnsupportedError(
                 "the optimizer that held the shards of this gradient (shard=...) was deleted; "
                 "remove the gradient with zero_grad(set_to_none=True)"
