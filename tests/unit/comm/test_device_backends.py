@@ -13,7 +13,7 @@ from hpc_dl.comm.torch.devices import make_backend
 from hpc_dl.errors import LaunchError
 
 
-@pytest.mark.skipif(torch.__version__.startswith("2.5."), reason="it has no XCCL")
+@pytest.mark.needs("torch>=2.6")
 def test_xccl_has_no_options_before_torch_2_9(monkeypatch):
     class ProcessGroupXCCL:
         Options = Backend.Options
