@@ -6,10 +6,15 @@ torch=$site/torch
 cd "$(dirname "$0")"
 mkdir -p build
 
+# CUDA 13 has one directory for all of its libraries, and CUDA 12 has one for each.
+runtime=("$site"/nvidia/*/lib/libcudart.so.*)
+major=${runtime[0]##*.}
+
 # The wheels of the CUDA runtime lack crt/*.h; Triton's wheel has them.
 flags=(-std=c++20 -O1 -g1 -fPIC -Wall -Wno-unused-result -Wno-unused-value -Wno-nonnull
-       -isystem "$site"/nvidia/cu1?/include -isystem "$site/nvidia/nccl/include"
+       -isystem "${runtime[0]%/lib/*}/include" -isystem "$site/nvidia/nccl/include"
        -isystem "$site/triton/backends/nvidia/include" -isystem "$torch/include")
+if ((major < 13)); then flags+=(-fno-access-control); fi
 compilers=()
 for name in cuda nccl horovod kernels; do
     if ! [[ build/$name.o -nt $name.cpp && build/$name.o -nt mock.h && build/$name.o -nt $torch/version.py ]]; then
@@ -48,5 +53,6 @@ mv build/new.so build/libmockkernels.so
 ln -sf libmockgpu.so build/libcuda.so.1
 ln -sf libmockgpu.so build/libcuda.so  # the name that Horovod opens
 ln -sf libmockgpu.so build/libnvidia-ml.so.1
-gcc -shared -fPIC nvrtc.c -Wl,-soname,libnvrtc.so.13 -Wl,--default-symver -o build/new.so
-mv build/new.so build/libnvrtc.so.13
+gcc -shared -fPIC -DMAJOR="$major" nvrtc.c -Wl,-soname,"libnvrtc.so.$major" -Wl,--default-symver -o build/new.so
+rm -f build/libnvrtc.so.*
+mv build/new.so "build/libnvrtc.so.$major"

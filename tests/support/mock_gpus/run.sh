@@ -10,7 +10,8 @@ unset PYTHONDONTWRITEBYTECODE
 # LD_PRELOAD cannot hold a path with spaces.
 libraries=$MOCK_GPU_SOCKETS/lib
 ln -s "$here/build" "$libraries"
+nvrtc=("$libraries"/libnvrtc.so.*)
 PATH=$here/bin:$PATH \
-LD_PRELOAD=$libraries/libmockgpu.so:$libraries/libnvrtc.so.13${LD_PRELOAD:+:$LD_PRELOAD} \
+LD_PRELOAD=$libraries/libmockgpu.so:${nvrtc[0]}${LD_PRELOAD:+:$LD_PRELOAD} \
 LD_LIBRARY_PATH=$libraries${LD_LIBRARY_PATH:+:$LD_LIBRARY_PATH} \
     "$@"
