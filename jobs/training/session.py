@@ -448,7 +448,7 @@ class _RunState:
 
     #: Each rank has its own timings and recent losses, and any rank's will do on another size.
     _first_rank_suffices = True
-    #: A rehearsal skips these: they derive from Keras' running means, which a resume starts anew.
+    #: A rehearsal skips these: they derive from Keras' running means, which a resume resets.
     _not_compared = "losses"
 
     def __init__(self, run: Run, chance: ChanceWatcher):

@@ -406,6 +406,32 @@ def test_misplaced_commands_are_explained(cluster: Cluster, tmp_path: Path) -> N
 
 
 @pytest.mark.slow
+def test_strict_mode_a_failed_setup_and_a_busy_controller(cluster: Cluster, tmp_path: Path) -> None:
+    text = RELEASED_SCRIPT.read_text()
+    fails_once = 'NAME() { ! mkdir NAME 2>/dev/null && command NAME "$@"; }\n'
+    busy = "".join(fails_once.replace("NAME", name) for name in ("squeue", "scontrol"))
+    (tmp_path / "a").write_text(text.replace("script=(", f"set -euo pipefail\n{busy}script=("))
+    (tmp_path / "b").write_text(text.replace("setup() {", "setup() { source missing/activate"))
+    strict = Job(cluster, tmp_path / "strict", tmp_path / "a", OWN_HANDLER)
+    broken = Job(cluster, tmp_path / "broken", tmp_path / "b", "")
+    strict.warn()
+    strict.ends_as("COMPLETED", 1)
+    assert "not requeued" not in strict.log
+    broken.ends_as("FAILED", 0)
+
+
+@pytest.mark.slow
+def test_a_launcher_that_hangs_after_an_error_is_killed(cluster: Cluster, tmp_path: Path) -> None:
+    """Open MPI 5's mpirun sometimes does, if ranks on several nodes fail at once."""
+    text = RELEASED_SCRIPT.read_text().replace("> 120", "> 1")
+    hangs = 'set -u; srun() { command srun "$@"; exec sleep 900; }\n'
+    (tmp_path / "a").write_text(text.replace("script=(", f"{hangs}script=("))
+    job = Job(cluster, tmp_path / "job", tmp_path / "a", "1 / 0")
+    job.ends_as("FAILED", 0)
+    assert "Killed" in job.log
+
+
+@pytest.mark.slow
 def test_an_array_requeues_only_the_task_that_has_stopped(cluster: Cluster, tmp_path: Path) -> None:
     """The job ID of the last task is also that of the whole array."""
     job = Job(cluster, tmp_path / "job", "srun", OWN_HANDLER, "--array=0-1")
