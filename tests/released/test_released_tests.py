@@ -10,11 +10,13 @@ from pathlib import Path
 import pytest
 from harness.components import missing
 
-from released.plugin import covers
+from released.plugin import ROOT, covers
 from released.release import VERSIONS, Release, run
 from released.selection import PROGRAMS
 
 RELEASE = Release.read(os.environ.get("HPC_DL_TEST_RELEASE", VERSIONS[-1]))
+#: Right after a release no file has been edited, and later all files of a directory may have been.
+PASSING = (pytest.ExitCode.OK, pytest.ExitCode.NO_TESTS_COLLECTED)
 
 # Each of the release's tests has its own timeout.
 pytestmark = [
@@ -46,11 +48,22 @@ def test_promises(tree: Path, selected: dict[str, bool]) -> None:
     assert run(tree, tests, list(RELEASE.excluded), []) == pytest.ExitCode.OK
 
 
+def is_unchanged(tree: Path, test: str) -> bool:
+    """Return whether the current suite has the test's file exactly as it was released."""
+    file = test.partition("::")[0]
+    return (ROOT / file).exists() and (ROOT / file).read_text() == (tree / file).read_text()
+
+
+def test_edited_files(tree: Path, selected: dict[str, bool]) -> None:
+    tests = [test for test in selected if not selected[test] and not is_unchanged(tree, test)]
+    assert run(tree, tests, list(RELEASE.excluded), []) in PASSING
+
+
 @pytest.mark.parametrize("directory", ["unit", *PROGRAMS])
-def test_public_behavior(tree: Path, selected: dict[str, bool], directory: str) -> None:
-    others = [test for test, is_promise in selected.items() if not is_promise]
+def test_unchanged_files(tree: Path, selected: dict[str, bool], directory: str) -> None:
+    others = [test for test in selected if not selected[test] and is_unchanged(tree, test)]
     tests = [test for test in others if covers(f"tests/{directory}", test)]
-    assert run(tree, tests, list(RELEASE.excluded), []) == pytest.ExitCode.OK
+    assert run(tree, tests, list(RELEASE.excluded), []) in PASSING
 
 
 def test_each_exclusion_has_a_reason_and_a_selected_test(selected: dict[str, bool]) -> None:
