@@ -292,6 +292,14 @@ class DynamicStage(PipelineStage):
     """A context factory for a backward pass, given the stage, the micro-batch, and whether it
     computes only the deferred weight gradients."""
 
+    def _get_init_p2p_neighbors_ops(self) -> Ops:
+        # To connect the stages, torch 2.9 sends an int64 and receives a float32. NCCL's behavior is
+        # undefined if the sizes differ.
+        ops = super()._get_init_p2p_neighbors_ops()
+        for op in ops:
+            op.tensor = op.tensor.float()
+        return ops
+
     def get_fwd_recv_ops(self, fwd_chunk_id: int) -> Ops:
         """Return the receives for the inputs of a micro-batch."""
         if self.is_first:
