@@ -46,6 +46,8 @@ class Accumulation:
         self._gradients = 0
         self._versions: int | None = 0
         """The sum of the parameters' version counters, until an optimizer's hook has run."""
+        self._norms: list[tuple[Any, Any]] = []
+        """Until then, the parameters with their norms after the first step without an update."""
         self._declared: list[_OptimizerWatch] = []
         """The optimizers that await further passes of their ``backward_passes_per_step``."""
         self._lacks_update = False
@@ -63,6 +65,7 @@ class Accumulation:
         self._began = None
         self.end_step()
         self._declared = []
+        self._norms = []
         self._lacks_update = False
         self._began = None
 
@@ -70,6 +73,7 @@ class Accumulation:
         """Remove the hooks from the optimizers."""
         while self._watches:
             self._watches.popitem()[1].handle.remove()
+        self._norms = []
 
     def end_step(self) -> None:
         """Record what has happened since the previous step. This does not wait for the device."""
@@ -92,6 +96,10 @@ class Accumulation:
         gradients = self._count_gradients()
         self._lacks_update = gradients != self._gradients and not has_updated
         self._gradients = gradients
+        if has_updated:
+            self._norms = []
+        elif self._lacks_update and self._versions is not None and not self._norms:
+            self._norms = [(p, _norm(p)) for p in self._parameters() if _is_readable(p)]
         if self._began is not None and has_updated:
             self.longest_seconds = max(self.longest_seconds, time.monotonic() - self._began)
         if has_updated or not (self._declared or self._lacks_update):
@@ -115,6 +123,10 @@ class Accumulation:
             return True
         if not self._lacks_update or any(x.has_updated for x in self._watches.values()):
             return False
+        # An update through ``p.data`` runs no hook and changes no version counter.
+        if any(_norm(p) != norm for p, norm in self._norms if _is_readable(p)):
+            self._began = None
+            return False
         gradients = [p.grad for p in self._parameters() if p.grad is not None]
         if gradients and not self._has_accumulated:
             # A GradScaler or the script may have skipped the update instead. Finding that out
@@ -126,6 +138,19 @@ class Accumulation:
         for optimizer in self._watches:
             for group in optimizer.param_groups:
                 yield from group["params"]
+
+
+def _is_readable(parameter: Any) -> bool:
+    """Return whether a parameter is a plain, dense tensor that sharding has not freed."""
+    torch = sys.modules["torch"]
+    if type(parameter) not in (torch.Tensor, torch.nn.Parameter):
+        return False
+    is_dense = parameter.layout == torch.strided
+    return bool(parameter.requires_grad and is_dense and parameter.untyped_storage().nbytes())
+
+
+def _norm(parameter: Any) -> Any:
+    return sys.modules["torch"].linalg.vector_norm(parameter.detach())
 
 
 def _are_usable(gradients: list[Any]) -> bool:

@@ -95,7 +95,7 @@ def command(
 
     The exit code is 0 if the resume is exact, 1 if it is not, and 2 if the test could not tell.
 
-    A first difference counts as rounding, with exit code 2, if it is below 1e-5 of the values and
+    A first difference counts as rounding, with exit code 2, if it is below 1e-4 of the values and
     1% of their change in that step. Sizes are estimated from random projections.
 
     After a difference, the resume is repeated. If the two resumes differ from each other too, as

@@ -117,6 +117,18 @@ def test_other_gradients_delay_no_save(folder, loop):
     assert saved_steps(folder) == [1, 2, 3]
 
 
+@pytest.mark.parametrize("options", [None, {}], ids=str)
+def test_an_update_through_data_delays_no_save(folder, options):
+    model, optimizer = build(options)
+    with Checkpointer(folder, every_steps=2).track(model=model, optimizer=optimizer) as checkpoint:
+        for _ in range(6):
+            model.zero_grad(set_to_none=False)
+            model(torch.ones(4)).sum().backward()
+            model.weight.data -= 0.01 * model.weight.grad
+            checkpoint.step()
+    assert saved_steps(folder) == [2, 4, 6]
+
+
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:`torch.jit.script_method` is deprecated")
 def test_a_compiled_update_is_noticed(folder):

@@ -10,8 +10,9 @@ from hpc_dl.checkpoint.rehearsal.records import Step
 #: Libraries draw from the global RNGs for their own purposes, so these only hint at a cause.
 GLOBAL_GENERATORS = f"{OF_RANK}/{GENERATORS}/"
 #: Rounding is at most these fractions of the values, and of their change in one step. The first
-#: alone would excuse any lost state at a low learning rate.
-_OF_VALUES = 1e-5
+#: alone would excuse any lost state at a low learning rate. It is far above float32's precision,
+#: because Adam amplifies a gradient that is only rounding, as that of a bias before batch norm is.
+_OF_VALUES = 1e-4
 _OF_UPDATE = 1e-2
 
 #: The steps of each rank.

@@ -85,7 +85,8 @@ def test_slow_steps_shorten_the_default_length(rehearse, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("update", "error", "code"), [(1e-2, 1e-7, 2), (1e-2, 1e-3, 1), (1e-7, 1e-7, 1)]
+    ("update", "error", "code"),
+    [(1e-2, 1e-7, 2), (1e-2, 2e-5, 2), (1e-2, 1e-3, 1), (1e-7, 1e-7, 1)],
 )
 def test_rounding_is_small_beside_both_the_values_and_their_update(update, error, code):
     weights = np.random.default_rng(0).normal(size=40_000)
