@@ -68,6 +68,7 @@ bench-equal-loss: .venv/stamp-all  ## test loss against bytes on the wire, and t
 	$(PYTHON) benchmarks/equal_loss.py --workers 2 --workers 4 --picture docs/pictures/equal-loss.png
 	$(PYTHON) benchmarks/equal_loss.py --workers 8 --workers 32
 	$(PYTHON) benchmarks/equal_loss.py --time
+	$(PYTHON) benchmarks/equal_loss.py --time --rate 100mbit --rate 1gbit
 
 bench-traffic: .venv/stamp-all  ## bytes that compressors and strategies send on 8, 64 and 512 workers
 	$(PYTHON) benchmarks/traffic.py

@@ -1,9 +1,10 @@
 """Compare strategies and compressors by test loss and bytes on the wire, or by time to a loss.
 
     python benchmarks/equal_loss.py [--task NAME ...] [--workers N ...] [--seeds N]
-                                    [--method SPEC ... [--lr RATE]]
+                                    [--method SPEC ... [--lr RATE]] [--beta1 B]
                                     [--results FILE] [--picture FILE] [--markdown FILE]
-    python benchmarks/equal_loss.py --time [--method SPEC ...] [--results FILE] [--markdown FILE]
+    python benchmarks/equal_loss.py --time [--rate RATE ...] [--method SPEC ...]
+                                    [--results FILE] [--markdown FILE]
 
 In the task ``text``, a transformer of 80,192 parameters predicts the characters of Python's
 documentation, with AdamW, 8.2 tokens per parameter and less than one epoch. In ``digits``, a
@@ -17,9 +18,12 @@ hpc_dl/testing/hosts.py). Bytes are those that a host's interface sends from wra
 to the end of ``finish()``, in packets of at most 1,500 bytes, with all headers, acknowledgments and
 control messages. Compressors are applied to all matrices, however small.
 
-The ``small-text`` tasks have up to 32 workers, which are threads of one process and need no root.
-Their transformer has 23,200 parameters, and their global batch 256 sequences. Bytes are the
-payloads that ``traffic()`` counts. ``ternary`` is the compressor of ``examples/plugin``.
+The ``small-`` tasks have up to 32 workers, which are threads of one process and need no root. In
+``small-text``, the transformer has 23,200 parameters, and the global batch 256 sequences.
+``small-words`` predicts 3,072 words instead, and ``small-digits`` is ``digits``. Bytes are the
+payloads that ``traffic()`` counts, for the mean worker, for the busiest, and with the default
+rules, which leave tensors under 64 KB uncompressed. ``ddp`` is one process of torch's DDP with the
+whole batch. ``ternary`` is the compressor of ``examples/plugin``. A ± is a standard error.
 
 ``--method`` replaces the table's rows; it is a strategy, ``alone``, ``compression=SPEC``, or a
 strategy and a compression, as in ``"diloco:every=4 compression=int4"``.
@@ -29,7 +33,8 @@ trains only the missing ones. Delete it when the code changes.
 ``--time`` measures the time to the baseline's loss on two hosts with 100 Mbit/s and a one-way
 latency of 20 ms. The link does not change the loss, so each method first trains on fast links, with
 ever longer schedules until it reaches that loss. A stretch of steps of each method is then timed on
-the slow link, and multiplied by the steps that the method needs.
+the slow link, and multiplied by the steps that the method needs. With ``--rate``, the recommended
+compressors are compared instead, on four hosts with such links and no added latency.
 """
 
 import argparse
@@ -53,6 +58,7 @@ TRAINING = Path(__file__).with_name("workloads") / "equal_loss_training.py"
 THREADS = TRAINING.with_name("equal_loss_threads.py")
 #: The data of the tasks whose workers are threads.
 SMALL_TEXT = "small-text"
+ON_THREADS = (SMALL_TEXT, "small-words", "small-digits")
 WORKERS = (2, 4, 8, 16, 32)
 BASELINE, ALONE = "allreduce", "alone"
 
@@ -64,6 +70,8 @@ class Task(NamedTuple):
     optimizer: str
     steps: int
     lr: float
+    beta1: float = 0.9
+    """The momentum of AdamW."""
 
 
 TASKS = {
@@ -71,7 +79,9 @@ TASKS = {
     "text-muon": Task("text", "muon", 1024, 0.024),
     "digits": Task("digits", "sgd", 512, 0.1),
     "digits-adamw": Task("digits", "adamw", 512, 0.01),
-    "small-text": Task(SMALL_TEXT, "adamw", 360, 0.06),
+    "small-text": Task(SMALL_TEXT, "adamw", 360, 0.06, beta1=0.8),
+    "small-words": Task("small-words", "adamw", 256, 0.04, beta1=0.8),
+    "small-digits": Task("small-digits", "sgd", 512, 0.1),
     "small-text-muon": Task(SMALL_TEXT, "muon", 360, 0.12),
     "small-text-sgd": Task(SMALL_TEXT, "sgd", 360, 1.0),
 }
@@ -88,22 +98,29 @@ class Method(NamedTuple):
     monitor: bool = True
     """Whether the step monitor runs, as by default. It may probe the links of three or more hosts.
     """
+    vectors: bool = False
+    """Whether vectors are compressed too; only for workers that are threads."""
+    beta1: float | None = None
+    """The momentum of AdamW, if it is not the task's."""
 
     def __str__(self) -> str:
         parts = [self.strategy] if self.compression == "none" or self.strategy != BASELINE else []
         parts += [self.compression] * (self.compression != "none")
         if self.lr:
             parts.append(f"inner rate {self.lr:g}")
+        if self.vectors:
+            parts.append("vectors too")
         if not self.monitor:
             parts.append("no monitor")
         return ", ".join(parts)
 
 
-#: The methods that are compared on 8 and 32 workers with AdamW.
+#: The methods that are compared on 8 and 32 workers.
 MANY_WORKERS = [
-    *(Method(BASELINE, spec) for spec in ("int4", "topk", "terngrad", "ternary")),
-    Method("diloco"),
-    Method("sparseloco"),
+    Method("ddp", seeds=3),
+    Method(BASELINE, "eden", seeds=3),
+    Method(BASELINE, "int4"),
+    Method("ddp", "powersgd:rank=4", seeds=3),
 ]
 #: The rows for each task and number of workers. The first is the baseline.
 ROWS = {
@@ -133,8 +150,9 @@ ROWS = {
     ],
     ("digits", 4): [Method(BASELINE), Method(ALONE, lr=0.05), Method("sparseloco")],
     ("text-muon", 2): [Method(BASELINE), Method("sparseloco")],
-    ("small-text", 8): [Method(BASELINE), Method(ALONE, lr=0.02), *MANY_WORKERS],
-    ("small-text", 32): [Method(BASELINE), Method(ALONE, lr=0.015), *MANY_WORKERS],
+    ("small-text", 8): [*MANY_WORKERS, *(Method(BASELINE, x, seeds=3) for x in ("bf16", "int8"))],
+    ("small-text", 32): [*MANY_WORKERS, Method(BASELINE, "eden", seeds=3, vectors=True)],
+    **{(name, size): MANY_WORKERS for name in ("small-words", "small-digits") for size in (8, 32)},
     ("small-text-sgd", 8): [Method(BASELINE), Method(BASELINE, "dgc")],
     ("small-text-sgd", 32): [Method(BASELINE), Method(BASELINE, "dgc")],
 }
@@ -146,6 +164,8 @@ TIMED = [
     Method("sparseloco:delay=8"),
     Method("sparseloco:every=16,delay=16"),
 ]
+#: The rows of ``--time --rate``.
+RECOMMENDED = [Method(BASELINE), Method(BASELINE, "int8"), Method(BASELINE, "eden")]
 #: The link of ``--time``: its rate, and its one-way latency in seconds.
 RATE, LATENCY = "100mbit", 0.02
 #: The schedules that ``--time`` tries, relative to the baseline's. All are within one epoch.
@@ -168,6 +188,8 @@ class Run(NamedTuple):
     stop: int = 0
     """The step at which to leave the schedule, or 0 to complete it."""
     monitor: bool = True
+    vectors: bool = False
+    beta1: float = 0.9
 
 
 class Outcome(NamedTuple):
@@ -183,6 +205,10 @@ class Outcome(NamedTuple):
     """The seconds per step that a worker waited for communication, by ``optimizer.traffic()``."""
     refused: str = ""
     """The error with which hpc_dl rejected these settings."""
+    busiest: float = math.nan
+    """The bytes of the worker that sent the most."""
+    by_default: float = math.nan
+    """The bytes that a worker would send under the default rules of compression."""
 
 
 Outcomes = dict[Run, Outcome]
@@ -193,6 +219,8 @@ def runs_of(name: str, workers: int, method: Method) -> list[Run]:
     task = TASKS[name]
     settings = (task.data, task.optimizer, workers, method.strategy, method.compression)
     first = Run(*settings, method.lr or task.lr, 0, task.steps, monitor=method.monitor)
+    beta1 = task.beta1 if method.beta1 is None else method.beta1
+    first = first._replace(vectors=method.vectors, beta1=beta1)
     return [first._replace(seed=seed) for seed in range(method.seeds)]
 
 
@@ -239,7 +267,7 @@ def complete(runs: Iterable[Run], results: Path) -> Outcomes:
     for run in dict.fromkeys(runs):
         if run in known:
             continue
-        if run.task == SMALL_TEXT:
+        if run.task in ON_THREADS:
             on_threads.append(run)
         else:
             jobs.setdefault((run.workers, run.monitor), []).append(run)
@@ -267,6 +295,10 @@ class Point(NamedTuple):
     """The relative difference from the baseline's loss with the same seeds."""
     saving: float
     """The baseline's bytes divided by this method's."""
+    error: float = math.nan
+    """The standard error of ``excess``."""
+    other_savings: tuple[float, ...] = (math.nan, math.nan)
+    """``saving`` for the busiest worker, and under the default rules."""
 
 
 def points(name: str, workers: int, methods: list[Method], outcomes: Outcomes) -> list[Point]:
@@ -279,24 +311,37 @@ def points(name: str, workers: int, methods: list[Method], outcomes: Outcomes) -
         excess = sum(losses) / sum(each.loss for each in baseline[: len(own)]) - 1
         saving = statistics.fmean(each.sent for each in baseline) / sent if sent else math.inf
         accuracy = statistics.fmean(each.accuracy for each in own)
-        found.append(Point(method, losses, accuracy, sent, excess, saving))
+        error = standard_error([a.loss / b.loss for a, b in zip(own, baseline, strict=False)])
+        others = [baseline[0].sent / (x or math.nan) for x in (own[0].busiest, own[0].by_default)]
+        found.append(Point(method, losses, accuracy, sent, excess, saving, error, tuple(others)))
     return found
+
+
+def standard_error(values: list[float]) -> float:
+    """Return the standard error of a mean; NaN for a single value, or after a divergence."""
+    if len(values) < 2 or not all(map(math.isfinite, values)):
+        return math.nan
+    return statistics.stdev(values) / math.sqrt(len(values))
 
 
 def table(name: str, workers: int, found: list[Point]) -> printing.Results:
     """Return the table of a task."""
     rows = []
-    for method, losses, accuracy, sent, excess, saving in found:
+    for method, losses, accuracy, sent, excess, saving, error, others in found:
         if math.isnan(sent):
-            rows.append([str(method), "", "refused", "", "", "", ""])
+            rows.append([str(method), "", "refused", *[""] * 6])
             continue
-        loss = f"{statistics.fmean(losses):.3f}"
-        if len(losses) > 1 and all(map(math.isfinite, losses)):
-            loss += f" ± {statistics.stdev(losses):.3f}"
-        traffic = ["", ""] if method.strategy == ALONE else [f"{sent / 1e6:.2f}", f"{saving:,.0f}"]
-        quality = [loss, f"{excess:+.1%}", f"{accuracy:.1%}"]
-        rows.append([str(method), str(len(losses)), *quality, *traffic])
-    columns = ("method", "seeds", "test loss", "vs. baseline", "accuracy", "MB/host", "fewer bytes")
+        quality = [f"{statistics.fmean(losses):.3f}", f"{excess:+.1%}", f"{accuracy:.1%}"]
+        if math.isfinite(error):
+            quality[0] += f" ± {standard_error(losses):.3f}"
+            quality[1] += f" ± {error:.1%}"
+        megabytes = "" if method.strategy == ALONE else f"{sent / 1e6:.2f}"
+        savings = [f"{x:,.1f}" if megabytes and x < math.inf else "" for x in (saving, *others)]
+        rows.append([str(method), str(len(losses)), *quality, megabytes, *savings])
+    columns = (
+        *("method", "seeds", "test loss", "vs. baseline", "accuracy"),
+        *("MB/host", "fewer bytes", "busiest", "default rules"),
+    )
     return printing.Results(f"{name}, {workers} workers", columns, rows)
 
 
@@ -318,7 +363,7 @@ def draw(panels: dict[tuple[str, int], list[Point]], path: Path) -> None:
         if TASKS[name].data == "text":
             axis.axhspan(0, 1, color="0.88")
         markers: dict[str, list[str]] = {}
-        for method, losses, _, sent, excess, _ in found:
+        for method, losses, _, sent, excess, *_ in found:
             if method.strategy == ALONE:
                 axis.axhline(100 * excess, color="0.4", linestyle="--", label="one worker alone")
                 continue
@@ -338,9 +383,11 @@ def draw(panels: dict[tuple[str, int], list[Point]], path: Path) -> None:
     figure.savefig(path, dpi=100)
 
 
-def time_to_loss(methods: list[Method], results: Path) -> printing.Results:
+def time_to_loss(
+    methods: list[Method], results: Path, workers: int, rate: str, latency: float
+) -> printing.Results:
     """Find the steps that each method needs for the baseline's loss, and time them."""
-    runs = {method: runs_of("text", 2, method)[0] for method in methods}
+    runs = {method: runs_of("text", workers, method)[0] for method in methods}
     baseline = runs[methods[0]]
     outcomes = complete(runs.values(), results)
     target = outcomes[baseline].loss
@@ -351,7 +398,7 @@ def time_to_loss(methods: list[Method], results: Path) -> printing.Results:
         outcomes = complete(runs.values(), results)
 
     stretches = {method: run._replace(stop=STRETCH) for method, run in runs.items()}
-    with tempfile.TemporaryDirectory() as folder, Hosts(2, RATE, LATENCY) as hosts:
+    with tempfile.TemporaryDirectory() as folder, Hosts(workers, rate, latency) as hosts:
         train(hosts, list(stretches.values()), Path(folder, "times.jsonl"))
         times = read(Path(folder, "times.jsonl"))
 
@@ -362,7 +409,9 @@ def time_to_loss(methods: list[Method], results: Path) -> printing.Results:
         waiting = "" if method.strategy == "ddp" else f"{timed.waiting / timed.seconds:.1%}"
         speed = [f"{timed.seconds * 1e3:.1f}", waiting, f"{over}{run.steps * timed.seconds:.0f}"]
         rows.append([str(method), f"{over}{run.steps}", f"{loss:.3f}", *speed])
-    title = f"time to a test loss of {target:.3f}, 2 hosts, {RATE}, {LATENCY * 1e3:g} ms one way"
+    title = f"time to a test loss of {target:.3f}, {workers} hosts, {rate}"
+    if latency:
+        title += f", {latency * 1e3:g} ms one way"
     columns = ("method", "steps", "test loss", "ms/step", "waiting", "seconds")
     return printing.Results(title, columns, rows)
 
@@ -384,7 +433,9 @@ def chosen_rows(options: argparse.Namespace) -> dict[tuple[str, int], list[Metho
         names, sizes = options.task or ["text"], options.workers or [2]
         rows = {(name, workers): methods for name in names for workers in sizes}
     return {
-        (name, workers): [m._replace(seeds=options.seeds or m.seeds) for m in methods]
+        (name, workers): [
+            m._replace(seeds=options.seeds or m.seeds, beta1=options.beta1) for m in methods
+        ]
         for (name, workers), methods in rows.items()
         if name in (options.task or TASKS) and workers in (options.workers or [workers])
     }
@@ -399,25 +450,32 @@ def main() -> None:
     parser.add_argument("--method", action="append", metavar="SPEC", help="may be repeated")
     parser.add_argument("--lr", type=float, help="rate of each --method (default: the baseline's)")
     parser.add_argument("--time", action="store_true", help="measure the time on a slow link")
+    parser.add_argument("--rate", action="append", help="a link of --time; may be repeated")
+    parser.add_argument("--beta1", type=float, help="AdamW's momentum (default: the task's)")
     parser.add_argument("--results", type=Path, help="reuse and extend this file of runs")
     parser.add_argument("--picture", type=Path)
     parser.add_argument("--markdown", type=Path)
     options = parser.parse_args()
     if options.lr and not options.method:
         parser.error("--lr needs --method")
-    if options.time and any((options.task, options.workers, options.seeds)):
-        parser.error("--time trains one seed of text on 2 workers; use only --method to select")
+    if options.time and any((options.task, options.workers, options.seeds, options.beta1)):
+        parser.error("--time trains one seed of text; use only --method and --rate to select")
+    if options.rate and not options.time:
+        parser.error("--rate needs --time")
     with tempfile.TemporaryDirectory() as folder:
         results = (options.results or Path(folder, "results.jsonl")).resolve()
-        if options.time:
+        if options.rate:
+            methods = [RECOMMENDED[0], *given_methods(options)] if options.method else RECOMMENDED
+            tables = [time_to_loss(methods, results, 4, rate, 0) for rate in options.rate]
+        elif options.time:
             methods = [TIMED[0], *given_methods(options)] if options.method else TIMED
-            tables = [time_to_loss(methods, results)]
+            tables = [time_to_loss(methods, results, 2, RATE, LATENCY)]
         else:
             rows = chosen_rows(options)
             if not rows:
                 parser.error("no table has this --task and --workers; give rows with --method")
-            if any(workers > 4 and TASKS[name].data != SMALL_TEXT for name, workers in rows):
-                parser.error("only the small-text tasks have batches for more than 4 workers")
+            if any(workers > 4 and TASKS[name].data not in ON_THREADS for name, workers in rows):
+                parser.error("only the small- tasks have batches for more than 4 workers")
             runs = (run for key in rows for method in rows[key] for run in runs_of(*key, method))
             outcomes = complete(runs, results)
             panels = {key: points(*key, methods, outcomes) for key, methods in rows.items()}

@@ -37,7 +37,7 @@ from hpc_dl.world import Group
 PLUGIN = Path(__file__).parents[1] / "examples/plugin/hpc_dl_ternary/__init__.py"
 UNIT = Unit.single("matrix", (512, 1024))
 METHODS = (
-    *("int4", "topk", "dgc", "terngrad", "ternary"),
+    *("eden", "int4", "topk", "dgc", "terngrad", "ternary"),
     *("diloco none", "diloco int4", "sparseloco none"),
 )
 

@@ -7,6 +7,7 @@ strategy. Gradients and optimizer steps are computed for all workers at once, on
 because a model this small would otherwise spend most of its time in Python.
 """
 
+import functools
 import json
 import math
 import runpy
@@ -19,8 +20,18 @@ from typing import Any
 
 import numpy as np
 import torch
-from equal_loss_training import Text, adamw, evaluate, linear_schedule, sgd
+import torch.distributed as dist
+from equal_loss_training import (
+    Digits,
+    Text,
+    adamw,
+    evaluate,
+    linear_schedule,
+    local_optimizers,
+    sgd,
+)
 from torch import Tensor
+from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook as powersgd
 from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.nn.functional import cross_entropy, normalize
 
@@ -32,11 +43,17 @@ from hpc_dl.compress.compatibility import OptimizerTraits, check_optimizer, fami
 from hpc_dl.core.arrays import Parameter
 from hpc_dl.errors import OptionError
 from hpc_dl.strategies.session import check_compression
-from hpc_dl.sync.reducer import BUCKET_BYTES, make_reducer
+from hpc_dl.sync.reducer import BUCKET_BYTES, Reducer, make_reducer
+from hpc_dl.sync.traffic import allreduce_bytes
 from hpc_dl.world import Group
 
 PLUGIN = Path(__file__).parents[2] / "examples/plugin/hpc_dl_ternary/__init__.py"
-WIDTH, CONTEXT, BATCH_SIZE = 32, 16, 256
+#: Each creates a model and its data from a seed.
+TASKS = {
+    "small-text": functools.partial(Text, width=32, context=16, batch_size=256),
+    "small-words": functools.partial(Text, width=32, context=16, batch_size=64, by_word=True),
+    "small-digits": Digits,
+}
 #: The strategies under which every worker takes a local step in every step, as stacking requires.
 STRATEGIES = ("diloco", "sparseloco", "local_sgd")
 
@@ -67,16 +84,17 @@ class Replicas:
 
     def __init__(self, run: SimpleNamespace, count: int, policy: Policy):
         torch.manual_seed(run.seed)
-        self.task = Text(run.seed, WIDTH, CONTEXT, BATCH_SIZE)
+        self.task = TASKS[run.task](run.seed)
         self.stacks, _ = torch.func.stack_module_state([self.task.model] * count)
-        self._count, self._share = count, BATCH_SIZE // run.workers
+        self._count = count
+        self._workers = run.workers
         stacks = list(self.stacks.values())
         if run.optimizer == "muon":
             hidden = {p: None for n, p in self.stacks.items() if "blocks" in n and p.ndim == 3}
             others = [p for p in stacks if p not in hidden]
-            self.optimizers = [StackedMuon(list(hidden), run.lr), adamw(others, run.lr)]
+            self.optimizers = [StackedMuon(list(hidden), run.lr), adamw(others, run.lr, run.beta1)]
         elif run.optimizer == "adamw":
-            self.optimizers = [adamw(stacks, run.lr)]
+            self.optimizers = [adamw(stacks, run.lr, run.beta1)]
         else:
             self.optimizers = [sgd(stacks, run.lr, policy)]
         self._schedules = [linear_schedule(each, run.steps) for each in self.optimizers]
@@ -84,7 +102,7 @@ class Replicas:
     def backward(self) -> None:
         """Compute each worker's gradient on its share of the next batch."""
         batch = self.task.next_batch()
-        inputs, targets = (x.unflatten(0, (-1, self._share))[: self._count] for x in batch)
+        inputs, targets = (x.unflatten(0, (self._workers, -1))[: self._count] for x in batch)
         forward = torch.vmap(torch.func.functional_call, in_dims=(None, 0, 0))
         with sdpa_kernel(SDPBackend.MATH):  # The fused kernel has no batching rule on CPUs.
             logits = forward(self.task.model, self.stacks, inputs)
@@ -135,10 +153,21 @@ class Worker:
             function()
         self._comm.barrier()
 
+    def _make_reducer(self, policy: Policy) -> Reducer:
+        parameters = [Parameter(s.name, s.shape, self.dtype) for s in reversed(self.unit.segments)]
+        return make_reducer(self._comm, parameters, Op.AVERAGE, BUCKET_BYTES, policy=policy)
+
+    def count_step(self, policy: Policy) -> int:
+        """Return the bytes that one step sends under a policy, without training."""
+        reducer = self._make_reducer(policy)
+        for view in reducer.views().values():
+            view[:] = np.random.default_rng(self._comm.rank).normal(size=view.shape)
+        reducer.finish()
+        return reducer.traffic().bytes_sent
+
     def train_synchronously(self, steps: int, policy: Policy) -> int:
         """Average the gradients in every step; return the bytes sent."""
-        parameters = [Parameter(s.name, s.shape, self.dtype) for s in reversed(self.unit.segments)]
-        reducer = make_reducer(self._comm, parameters, Op.AVERAGE, BUCKET_BYTES, policy=policy)
+        reducer = self._make_reducer(policy)
         views, stacks = reducer.views(), self._replicas.stacks
         for _ in range(steps):
             self.backward()
@@ -161,13 +190,48 @@ class Worker:
         return runner.traffic().bytes_sent
 
 
+@functools.cache
+def train_with_ddp(**fields: Any) -> tuple[dict[str, float], int]:
+    """Train one process on the whole batch; return its metrics and the bytes that it all-reduced.
+
+    An all-reduce and torch's PowerSGD hook are linear in the workers' gradients, so their number
+    changes only the rounding. The hook starts after a tenth of the steps, as its manual advises.
+    """
+    run = SimpleNamespace(**fields)
+    torch.manual_seed(run.seed)
+    task = TASKS[run.task](run.seed)
+    if not dist.is_initialized():
+        dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    model = torch.nn.parallel.DistributedDataParallel(task.model)
+    state = powersgd.PowerSGDState(None, start_powerSGD_iter=max(2, run.steps // 10))
+    if run.compression != "none":
+        state.matrix_approximation_rank = int(run.compression.removeprefix("powersgd:rank="))
+        model.register_comm_hook(state, powersgd.powerSGD_hook)
+    optimizers = local_optimizers(run, task.model)
+    schedules = [linear_schedule(each, run.steps) for each in optimizers]
+    for _ in range(run.steps):
+        inputs, targets = task.next_batch()
+        cross_entropy(model(inputs).flatten(0, -2), targets.flatten()).backward()
+        for optimizer, schedule in zip(optimizers, schedules, strict=True):
+            optimizer.step()
+            optimizer.zero_grad()
+            schedule.step()
+    _, before, after = state.compression_stats()
+    values = run.steps * sum(p.numel() for p in model.parameters()) - before + after
+    return evaluate(task), 4 * values
+
+
 def train(run: SimpleNamespace) -> dict[str, Any]:
     """Train one run, and return the fields of ``equal_loss.Outcome``."""
+    if run.strategy == "ddp":
+        metrics, reduced = train_with_ddp(**vars(run) | {"workers": 1})
+        traffic = dict.fromkeys(("sent", "busiest"), allreduce_bytes(reduced, run.workers))
+        return traffic | metrics
     count = 1 if run.strategy == "alone" else run.workers
     compression = run.compression
     if compression == "ternary":  # The example plugin need not be installed.
         compression = runpy.run_path(str(PLUGIN))["Ternary"]()
-    policy = policy_of([only("*", compression, min_bytes=0)])
+    policy = policy_of([only("*", compression, min_bytes=0, min_ndim=0 if run.vectors else 2)])
     replicas = Replicas(run, count, policy)
     strategy = None if run.strategy in ("allreduce", "alone") else strategies.make(run.strategy)
     if strategy is None:
@@ -185,9 +249,14 @@ def train(run: SimpleNamespace) -> dict[str, Any]:
             return worker.train_synchronously(run.steps, policy)
         return worker.train_locally(run.steps, policy, strategy)
 
-    sent = statistics.fmean(run_threads(count, on_rank))
+    sent = run_threads(count, on_rank)
+    traffic = {"sent": statistics.fmean(sent), "busiest": max(sent)}
+    if strategy is None:
+        default = policy_of(compression)
+        step = run_threads(count, lambda comm: Worker(replicas, comm).count_step(default))
+        traffic["by_default"] = run.steps * statistics.fmean(step)
     replicas.task.model.load_state_dict({name: p[0] for name, p in replicas.stacks.items()})
-    return {"sent": sent, **evaluate(replicas.task)}
+    return traffic | evaluate(replicas.task)
 
 
 def main() -> None:

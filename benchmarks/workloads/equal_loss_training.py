@@ -1,4 +1,4 @@
-"""The training script of ``equal_loss.py``: two tasks, trained with any strategy or compression.
+"""The training script of ``equal_loss.py``: small tasks, trained with any strategy or compression.
 
     equal_loss_training.py RUNS RESULTS ADDRESS
 
@@ -11,9 +11,11 @@ import functools
 import gc
 import json
 import os
+import re
 import sys
 import sysconfig
 import time
+from collections import Counter
 from collections.abc import Iterable
 from pathlib import Path
 from types import SimpleNamespace
@@ -31,7 +33,9 @@ from hpc_dl.data import digits, python_topics
 from hpc_dl.errors import OptionError
 from hpc_dl.jobs.models.digits_torch import digits_cnn
 
-CHARACTERS, HEADS = 96, 2
+CHARACTERS = 96
+WORDS = 3072
+HEADS = 2
 #: The packages of the standard library whose docstrings are read, beside its top-level modules.
 PACKAGES = (
     *("asyncio", "collections", "concurrent", "email", "http", "importlib", "json", "logging"),
@@ -61,14 +65,15 @@ class Block(nn.Module):
 
 
 class Transformer(nn.Module):
-    """A character-level language model of two blocks."""
+    """A language model of two blocks."""
 
-    def __init__(self, width: int, context: int):
+    def __init__(self, width: int, context: int, vocabulary: int):
         super().__init__()
-        self.characters, self.places = nn.Embedding(CHARACTERS, width), nn.Embedding(context, width)
+        self.characters = nn.Embedding(vocabulary, width)
+        self.places = nn.Embedding(context, width)
         self.blocks = nn.Sequential(Block(width), Block(width))
         self.norm = nn.LayerNorm(width, bias=False)
-        self.head = nn.Linear(width, CHARACTERS, bias=False)
+        self.head = nn.Linear(width, vocabulary, bias=False)
 
     def forward(self, x: Tensor) -> Tensor:
         return self.head(self.norm(self.blocks(self.characters(x) + self.places.weight)))
@@ -91,12 +96,29 @@ def documentation() -> Tensor:
     return (torch.frombuffer(encoded, dtype=torch.uint8).long() - 32).clamp(0, CHARACTERS - 1)
 
 
-class Text:
-    """Predict the next character, without seeing any training text twice."""
+@functools.cache
+def words() -> Tensor:
+    """Return the documentation as words and punctuation marks. Rare words share the number 0."""
+    found = re.findall(r"[a-z]+|\S", bytes((documentation() + 32).tolist()).decode().lower())
+    common = sorted(word for word, _ in Counter(found).most_common(WORDS - 1))
+    numbers = {word: number for number, word in enumerate(common, 1)}
+    return torch.tensor([numbers.get(word, 0) for word in found])
 
-    def __init__(self, seed: int, width: int = 64, context: int = 32, batch_size: int = 20):
-        self.model = Transformer(width, context)
-        windows = documentation().unfold(0, context + 1, context)
+
+class Text:
+    """Predict the next character or word, without seeing any training text twice."""
+
+    def __init__(
+        self,
+        seed: int,
+        width: int = 64,
+        context: int = 32,
+        batch_size: int = 20,
+        by_word: bool = False,
+    ):
+        self.model = Transformer(width, context, WORDS if by_word else CHARACTERS)
+        tokens = words() if by_word else documentation()
+        windows = tokens.unfold(0, context + 1, context)
         held_out = torch.arange(len(windows)) * context // 1024 % 32 == 31  # in long pieces
         self.test = windows[held_out, :-1], windows[held_out, 1:]
         train = windows[~held_out]
@@ -141,9 +163,9 @@ def sgd(parameters: Iterable[Tensor], lr: float, policy: Policy) -> torch.optim.
     return torch.optim.SGD(parameters, lr, momentum, nesterov=momentum > 0)
 
 
-def adamw(parameters: Iterable[Tensor], lr: float) -> torch.optim.AdamW:
+def adamw(parameters: Iterable[Tensor], lr: float, beta1: float) -> torch.optim.AdamW:
     """Return AdamW with the usual options of language models."""
-    return torch.optim.AdamW(parameters, lr, betas=(0.9, 0.95), weight_decay=0.1, fused=True)
+    return torch.optim.AdamW(parameters, lr, betas=(beta1, 0.95), weight_decay=0.1, fused=True)
 
 
 def local_optimizers(run: SimpleNamespace, model: nn.Module) -> list[torch.optim.Optimizer]:
@@ -151,11 +173,11 @@ def local_optimizers(run: SimpleNamespace, model: nn.Module) -> list[torch.optim
     if run.optimizer == "sgd":
         return [sgd(model.parameters(), run.lr, policy_of(run.compression))]
     if run.optimizer == "adamw":
-        return [adamw(model.parameters(), run.lr)]
+        return [adamw(model.parameters(), run.lr, run.beta1)]
     hidden = {p: None for p in model.blocks.parameters() if p.ndim == 2}
     return [
         torch.optim.Muon(list(hidden), run.lr, adjust_lr_fn="match_rms_adamw"),
-        adamw([p for p in model.parameters() if p not in hidden], run.lr),
+        adamw([p for p in model.parameters() if p not in hidden], run.lr, run.beta1),
     ]
 
 

@@ -36,7 +36,7 @@ from hpc_dl.sync.auto.links import Links
 from hpc_dl.sync.auto.measure import casts_of, elements_of, measure_cast, measure_work, schemes_of
 from hpc_dl.sync.reducer import BucketPlan, plan_buckets
 
-#: The compressors for SGD on a few ranks, from the least to the most lossy; other jobs get fewer.
+#: The compressors for SGD, from the least to the most lossy.
 CANDIDATES = default_candidates("sgd")
 #: The model is assumed to consist of square matrices with sides of at most this length.
 SIDE = 1024
@@ -182,7 +182,7 @@ def command(
     """
     load = StepLoad(compute, compute * 2 / 3, spare_core=not busy_cores)
     is_sgd = layout["optimizer"] in ("sgd", "momentum")
-    candidates = default_candidates("sgd" if is_sgd else "adaptive", ranks or 2)
+    candidates = default_candidates("sgd" if is_sgd else "adaptive")
     assumed = ""
     if model is not None:
         if run is not None or params is not None:

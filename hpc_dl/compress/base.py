@@ -233,10 +233,10 @@ class TensorCodec(Compressor):
     instead, with a warning. Use ``scatter`` rather than ``scatter_`` or an assignment by index,
     which ``vmap`` cannot batch.
 
-    A codec that is not a frozen dataclass, or that holds a list, dict or the like, always gets
-    whole parameters, one at a time, and all-gathers them. Its state is not checkpointed. Never keep
-    a codec's tensors in a global variable or another object, because those of ``vmap`` are invalid
-    after the call.
+    A codec that is not a frozen dataclass, or that holds a tensor, list, dict or the like, always
+    gets whole parameters, one at a time, and all-gathers them. Its state is not checkpointed. Never
+    keep a codec's tensors in a global variable or another object, because those of ``vmap`` are
+    invalid after the call.
 
     Over NCCL, payloads and residuals stay on the device. Over MPI, only the payloads are copied to
     the host. Gossip and parameter servers run the codec on the CPU, and ``error_decay`` does not

@@ -3,10 +3,9 @@
 The rules follow from the compressors' class attributes. Combinations that are known not to converge
 are rejected.
 
-Error feedback delays the part of the gradient that is not sent. Optimizers that are linear in the
-gradient tolerate this, but those that normalize by its running magnitude mistake the delayed sum
-for a larger gradient. Momentum that is applied before compression must not be applied again
-afterward.
+With a biased compressor, error feedback delays the part of the gradient that is not sent, and
+momentum does not tolerate delay. Unbiased noise, by contrast, averages out. Momentum that is
+applied before compression must not be applied again afterward.
 """
 
 from collections.abc import Callable, Iterable
@@ -16,6 +15,7 @@ from hpc_dl.compress.base import Compressor, TensorCodec
 from hpc_dl.compress.policy import DEFAULT_CANDIDATES, Auto, Policy, PolicySpec, policy_of
 from hpc_dl.compress.registry import BUILT_IN, make
 from hpc_dl.compress.scheme import Scheme
+from hpc_dl.compress.signs import SignSgd
 from hpc_dl.errors import OptionError
 
 Family = Literal["sgd", "adaptive", "sign", "other"]
@@ -26,8 +26,6 @@ _PRECISE = ("none", "fp16", "bf16", "fp8", "int8")
 _WORSE_THAN_ALONE = {"topk": 0.01, "randomk": 0.1, "sketch": 0.25}
 #: The corresponding ratios for SGD with momentum.
 _WORSE_WITH_MOMENTUM = {"randomk": 0.01, "sketch": 0.05}
-#: More ranks either gather over twice the bytes, or sparsify the average too, which costs loss.
-_MOST_TOPK_RANKS = 4
 
 
 class OptimizerTraits(NamedTuple):
@@ -108,19 +106,19 @@ def check_optimizer(optimizer: OptimizerTraits, policy: Policy) -> tuple[Policy,
     return policy._replace(auto=auto), list(dict.fromkeys(warnings))
 
 
-def default_candidates(family: Family, size: int = 2) -> tuple[str, ...]:
-    """Return the candidates of ``compression="auto"`` for an optimizer family and a world size."""
-    specs = [spec for spec in DEFAULT_CANDIDATES if spec != "topk" or size <= _MOST_TOPK_RANKS]
-    return tuple(spec for spec in specs if _keeps_loss(family, make(spec).name))
+def default_candidates(family: Family) -> tuple[str, ...]:
+    """Return the candidates of ``compression="auto"`` for an optimizer family."""
+    return tuple(name for name in DEFAULT_CANDIDATES if _keeps_loss(family, name))
 
 
 def _keeps_loss(family: Family, name: str) -> bool:
-    """Return whether a compressor is expected to reach the loss of an uncompressed run.
+    """Return whether a compressor is expected to come close to the loss of an uncompressed run.
 
-    ``int4`` was measured with AdamW. Muon and the sign optimizers amplify small components of the
-    gradient, where its error is relatively largest, and an unknown optimizer may do so too.
+    ``int4`` and ``eden`` were measured with SGD and AdamW. Muon and the sign optimizers amplify
+    small components of the gradient, where the error is relatively largest, and an unknown
+    optimizer may do so too.
     """
-    return family == "sgd" or name in _PRECISE or (family == "adaptive" and name == "int4")
+    return name in _PRECISE or (family in ("sgd", "adaptive") and name in ("int4", "eden"))
 
 
 def _examine(optimizer: OptimizerTraits, policy: Policy) -> tuple[list[str], list[str]]:
@@ -134,7 +132,8 @@ def _examine(optimizer: OptimizerTraits, policy: Policy) -> tuple[list[str], lis
 def error_feedback_error(scheme: Scheme) -> str | None:
     """Return why a scheme cannot converge with any optimizer, and the remedy; None if it can."""
     inner = scheme.compressor
-    if inner.needs_feedback and scheme.residual == "off":
+    # eden is unbiased, so it is only noisier without error feedback.
+    if inner.needs_feedback and scheme.residual == "off" and scheme.name != "eden":
         return (
             f"compression={scheme.name!r} with error_feedback=off permanently discards what it "
             "does not send, and does not converge (Karimireddy et al., ICML 2019); leave "
@@ -214,7 +213,19 @@ def optimizer_warning(optimizer: OptimizerTraits, scheme: Scheme) -> str | None:
         return (
             f"compression={scheme.name!r} with ratio={ratio:g} delays most of the gradient by many "
             f"steps, so {optimizer.name} with momentum can diverge at its usual learning rate. "
-            "Lower the rate, raise the ratio, or use 'int4'"
+            "Lower the momentum or the rate, add a warm-up such as warmup=100, or use 'eden'"
+        )
+    if optimizer.family == "sgd" and scheme.compressor == SignSgd():
+        return (
+            f"compression='signsgd' replaces every entry of the gradient with +1 or -1, so "
+            f"{optimizer.name} diverges at its usual learning rate. Give the typical size of an "
+            "entry, as in 'signsgd:scale=0.003', lower the rate by that factor, or use 'eden'"
+        )
+    if scheme.name == "eden" and not _keeps_loss(optimizer.family, "eden"):
+        return (
+            "compression='eden' adds noise that SGD and Adam average out. Optimizers that amplify "
+            "the small components of a gradient, such as Muon, can end at a higher loss, so use "
+            f"'int8' unless you have compared the losses with {optimizer.name}"
         )
     if optimizer.family not in ("adaptive", "sign") or optimizer.shared_momentum:
         return None
@@ -225,11 +236,11 @@ def optimizer_warning(optimizer: OptimizerTraits, scheme: Scheme) -> str | None:
             cost = "it can end at a higher loss than one rank that trains alone"
         else:
             cost = "expect a higher loss than without compression"
-        remedy = "'int4'" if optimizer.family == "adaptive" else "'int8'"
+        remedy = default_candidates(optimizer.family)[-1]
         return (
-            f"compression={scheme.name!r} uses error feedback, which suits optimizers that are "
-            f"linear in the gradient; {optimizer.name} is not, so {cost}. Consider "
-            f"{remedy} or, on up to four workers, strategy='sparseloco'"
+            f"compression={scheme.name!r} uses error feedback, which delays a part of the "
+            f"gradient. The momentum of {optimizer.name} does not tolerate delay, so {cost}. Use "
+            f"{remedy!r}, or lower beta1 to about 0.5 and add a warm-up such as warmup=100"
         )
     if not scheme.compressor.keeps_scale:
         return (

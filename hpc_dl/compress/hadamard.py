@@ -1,4 +1,4 @@
-"""Compressed sensing for ``sketch``: project blocks randomly, and recover sparse blocks.
+"""The Hadamard transform of blocks, and compressed sensing with it for ``sketch``.
 
 A block of 1024 values is multiplied by random signs and by a Hadamard matrix, and a random subset
 of the rows is kept. This yields +-1 projections for ten additions per entry (Ailon and Chazelle,
@@ -37,26 +37,34 @@ def parities() -> Floats:
 @called_by_loops
 def _transform(a: Any, b: Any) -> None:
     """Write the transform of ``a`` to ``b``; ``a`` is overwritten."""
-    _butterflies(a)
+    butterflies(a, b)
     for i in range(SIDE):
-        line = b[i * SIDE : i * SIDE + SIDE]
-        for j in range(SIDE):
-            line[j] = a[j * SIDE + i]
-    _butterflies(b)
+        for j in range(i):
+            b[i * SIDE + j], b[j * SIDE + i] = b[j * SIDE + i], b[i * SIDE + j]
 
 
 @called_by_loops
-def _butterflies(a: Any) -> None:
-    """Transform the columns of a 32 x 32 matrix."""
-    half = BLOCK // 2
-    while half >= SIDE:
-        for base in range(0, BLOCK, 2 * half):
-            low, high = a[base : base + half], a[base + half : base + 2 * half]
-            for j in range(half):
-                u, v = low[j], high[j]
-                low[j] = u + v
-                high[j] = u - v
-        half //= 2
+def butterflies(a: Any, b: Any) -> None:
+    """Write the transform of ``a`` to ``b`` without transposing it; ``a`` is overwritten."""
+    for _ in range(2):
+        _two_stages(a, b)
+        _two_stages(b, a)
+    _two_stages(a, b)
+
+
+@called_by_loops
+def _two_stages(a: Any, b: Any) -> None:
+    """Apply two stages in Pease's order, in which every stage is the same long, vectorized loop."""
+    quarter = BLOCK // 4
+    for j in range(quarter):
+        even_sum = a[j] + a[j + 2 * quarter]
+        even_difference = a[j] - a[j + 2 * quarter]
+        odd_sum = a[j + quarter] + a[j + 3 * quarter]
+        odd_difference = a[j + quarter] - a[j + 3 * quarter]
+        b[4 * j] = even_sum + odd_sum
+        b[4 * j + 1] = even_sum - odd_sum
+        b[4 * j + 2] = even_difference + odd_difference
+        b[4 * j + 3] = even_difference - odd_difference
 
 
 def _encode(x: Any, key: int, rows: Any, out: Any) -> None:

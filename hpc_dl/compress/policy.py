@@ -29,7 +29,9 @@ MIN_BYTES = 64 << 10
 #: By default, parameters with fewer dimensions are not compressed.
 MIN_NDIM = 2
 #: The schemes from which ``compression="auto"`` chooses, starting with the least lossy.
-DEFAULT_CANDIDATES = ("none", "fp16", "int8", "int4", "powersgd:rank=4", "topk")
+DEFAULT_CANDIDATES = ("none", "bf16", "int8", "eden")
+#: A checkpoint of an earlier release may hold one of these choices, and then keeps it.
+FORMER_CANDIDATES = ("fp16", "int4", "powersgd:rank=4", "topk")
 _UNCOMPRESSED = Scheme(NoCompression())
 #: For each float option of ``Limits``: its validator, and a description of the valid range.
 _ALLOWED: dict[str, tuple[Callable[[float], bool], str]] = {

@@ -135,6 +135,7 @@ class PowerSgd(AllReduced):
         ms = [matrix.of(x) for matrix in layout.matrices]
         q_all = ops.from_host(self.initial_q(layout, state, step))
         qs, ps, dense = layout.qs(q_all), [], ops.empty(0)
+        own_q = ops.empty(layout.q_size)
         for iteration in range(self.iterations):
             dense_size = 0 if iteration else layout.dense_size
             p_all = ops.empty(layout.p_size + dense_size)
@@ -149,12 +150,13 @@ class PowerSgd(AllReduced):
             ps = self._orthonormal(ops, layout, p_part)
             for m, q, p in zip(ms, qs, ps, strict=True):
                 ops.multiply_p_m(p, m, q)  # Qᵀ = Pᵀ M
+            own_q[:] = q_all
             if len(q_all):
                 yield Round(q_all, "average")
         if self.warm_start:
             for matrix, q in zip(layout.matrices, layout.qs(ops.to_host(q_all)), strict=True):
                 state[f"q.{matrix.segment.name}"] = q.copy()
-        return Factors(layout, ps, q_all, dense)
+        return Factors(layout, ps, q_all, dense, own_q)
 
     def _orthonormal(self, ops: MatrixOps, layout: "_FactorLayout", p_all: Any) -> list[Any]:
         """Return each P with orthonormal columns, transposed.
@@ -198,18 +200,26 @@ class Factors(NamedTuple):
     ps: list[Any]
     q_all: Any
     dense: Any
+    own_q: Any
+    """This rank's Q, before it was averaged."""
 
     def is_finite(self) -> bool:
         """Return whether the average is certain to be finite, given that |P| <= 1. Host only."""
         return is_finite(self.dense) and is_finite(self.q_all * np.float32(2 * self.layout.rank))
 
     def expand(self, ops: MatrixOps, x: Any, out: Any, residual: Any) -> None:
-        """Write P Qᵀ to ``out``, and M - P Qᵀ to ``residual`` if that is given."""
+        """Write P Qᵀ to ``out``, and what this rank has not sent to ``residual`` if that is given.
+
+        The residual uses this rank's own Q. With the averaged Q, its mean over the ranks would be
+        the same, but each rank would accumulate its differences from the average without bound.
+        """
         layout = self.layout
         layout.scatter_dense(self.dense, out, residual)
-        for matrix, p, q in zip(layout.matrices, self.ps, layout.qs(self.q_all), strict=True):
-            error = None if residual is None else matrix.of(residual)
-            ops.multiply_p_q(p, q, matrix.of(x), matrix.of(out), error)
+        qs = zip(layout.qs(self.q_all), layout.qs(self.own_q), strict=True)
+        for matrix, p, (q, own) in zip(layout.matrices, self.ps, qs, strict=True):
+            if residual is not None:
+                ops.multiply_p_q(p, own, matrix.of(x), matrix.of(out), matrix.of(residual))
+            ops.multiply_p_q(p, q, matrix.of(x), matrix.of(out), None)
 
 
 class _Matrix(NamedTuple):

@@ -33,6 +33,7 @@ BUILT_IN: dict[str, tuple[str, str]] = {
     "fp8": ("fp8", "Float8"),
     "int8": ("levels", "Int8"),
     "int4": ("levels", "Int4"),
+    "eden": ("eden", "Eden"),
     "qsgd": ("levels", "Qsgd"),
     "terngrad": ("terngrad", "TernGrad"),
     "natural": ("natural", "Natural"),

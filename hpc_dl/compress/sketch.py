@@ -89,6 +89,7 @@ class Sketch(AllReduced):
         """Average the sketches, and recover the same entries on all ranks."""
         sketch = self._sketch(len(x), key_of("sketch", step.seed, unit.label, step.number))
         buffer = sketch.encode(x)
+        own = buffer.copy()
         yield Round(buffer, "average")
         if is_finite(buffer):
             # All ranks must estimate the threshold from the same sample.
@@ -98,6 +99,9 @@ class Sketch(AllReduced):
             out.fill(np.nan)
         if residual is not None:
             np.subtract(x, out, out=residual)
+            # The ranks' differences from their average would add up without bound. Removing those
+            # that the sketches show leaves the mean of the residuals unchanged.
+            sketch.subtract(own - buffer, residual)
 
     def _sketch(self, size: int, key: int) -> "_Linear":
         keep = self.keep or self.ratio / NUMBERS_PER_ENTRY[self.kind]
@@ -118,6 +122,10 @@ class _Linear(ABC):
     @abstractmethod
     def recover(self, sketch: Floats, out: Floats, step: Step) -> float:
         """Recover the gradient into ``out``, and return the scale that best fits the sketch."""
+
+    @abstractmethod
+    def subtract(self, sketch: Floats, out: Floats) -> None:
+        """Subtract a least-squares estimate of a sketched array, which is linear in the sketch."""
 
 
 class _Count(_Linear):
@@ -153,6 +161,11 @@ class _Count(_Linear):
         values = chosen.values.astype(np.float64)
         return _factor(np.dot(values, check), np.dot(values, values))
 
+    def subtract(self, sketch: Floats, out: Floats) -> None:
+        shares = sketch[: self.width] * np.float32(self.width / self._size)
+        table = np.concatenate((shares, shares[: self._run]))
+        subtract(table, self._starts[0], self._key, self._run, out)
+
 
 class _Projection(_Linear):
     def __init__(self, size: int, key: int, ratio: float, keep: float, steps: int):
@@ -184,6 +197,12 @@ class _Projection(_Linear):
             sums,
         )
         return _factor(sums[0], sums[1])
+
+    def subtract(self, sketch: Floats, out: Floats) -> None:
+        blocks = np.zeros((self.length // len(self._rows), hadamard.BLOCK), np.float32)
+        blocks[:, self._rows] = sketch.reshape(len(blocks), -1) / hadamard.BLOCK
+        values = hadamard.transform(blocks) * hadamard.signs(self._key, len(blocks))
+        out -= values.reshape(-1)[: len(out)]
 
 
 def _factor(product: float, square: float) -> float:
@@ -277,6 +296,25 @@ def _estimate_reference(
 
 #: (tables, starts, key, run, out): estimate all entries by the median of the first tables.
 estimate = Kernel(_estimate, _estimate_reference)
+
+
+def _subtract(table: Any, starts: Any, key: int, run: int, out: Any) -> None:
+    for number in range(len(starts)):
+        begin = number * run
+        values = out[begin : begin + run]
+        part = table[starts[number] :]
+        for j in range(len(values)):
+            values[j] -= -part[j] if hash_of(key, begin + j) & np.uint32(1) else part[j]
+
+
+def _subtract_reference(
+    table: Floats, starts: NDArray[np.int64], key: int, run: int, out: Floats
+) -> None:
+    out -= table_estimates(table, starts, key, run, np.arange(len(out)), 0)
+
+
+#: (table, starts, key, run, out): subtract the first table's estimate from each entry.
+subtract = Kernel(_subtract, _subtract_reference)
 
 
 def table_estimates(

@@ -44,10 +44,13 @@ def available() -> bool:
     return not isinstance(_numba(), ImportError)
 
 
-def compiled(loop: Callable[..., Any]) -> Any:
+def compiled(loop: Callable[..., Any], error_model: str = "python") -> Any:
     """Compile a loop, which other loops may call; return None without numba.
 
     Call this when the kernel is first used, since importing this package must not import numba.
+
+    Args:
+        error_model: With ``"numpy"``, a division is not checked for zero, and can be vectorized.
     """
     if not available():
         return None
@@ -56,23 +59,27 @@ def compiled(loop: Callable[..., Any]) -> Any:
         while _called:
             importlib.import_module("numba.extending").register_jitable(_called.pop())
     try:
-        return numba.njit(nogil=True, cache=True)(loop)
+        return numba.njit(nogil=True, cache=True, error_model=error_model)(loop)
     except RuntimeError:  # No writable cache directory, so compile in each process.
-        return numba.njit(nogil=True)(loop)
+        return numba.njit(nogil=True, error_model=error_model)(loop)
 
 
 class Kernel:
     """A function that runs as a compiled loop, or in NumPy without numba."""
 
-    def __init__(self, loop: Callable[..., Any], reference: Callable[..., Any]):
-        self.loop, self.reference = loop, reference
+    def __init__(
+        self, loop: Callable[..., Any], reference: Callable[..., Any], error_model: str = "python"
+    ):
+        self.loop = loop
+        self.reference = reference
+        self._error_model = error_model
 
     @functools.cached_property
     def fastest(self) -> Callable[..., Any]:
         """The compiled loop, or the reference without numba."""
         if not available():
             _warn_of_numpy(_numba())
-        function: Callable[..., Any] = compiled(self.loop) or self.reference
+        function: Callable[..., Any] = compiled(self.loop, self._error_model) or self.reference
         return function
 
     def __call__(self, *args: Any) -> Any:

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from hpc_dl.compress import Policy, policy_of
+from hpc_dl.compress.policy import DEFAULT_CANDIDATES, FORMER_CANDIDATES
 from hpc_dl.core.arrays import Parameter
 from hpc_dl.errors import MismatchError
 from hpc_dl.sync.rank_state import CHOICE_KEY, Saved
@@ -34,7 +35,10 @@ class CompressionSelector:
             from hpc_dl.sync.auto import choose
 
             self._chooser = choose.Chooser(policy.auto, group.counter("compression.auto"))
-            self._candidates = {_spec(p): p for p in map(policy_of, policy.auto.candidates)}
+            specs = tuple(policy.auto.candidates)
+            if specs in (DEFAULT_CANDIDATES, DEFAULT_CANDIDATES[:-1]):  # with or without eden
+                specs += FORMER_CANDIDATES
+            self._candidates = {_spec(p): p for p in map(policy_of, specs)}
 
     @property
     def automatic(self) -> bool:

@@ -120,7 +120,7 @@ def host_collectives(monkeypatch):
     [
         *((spec, False) for spec in MAIN + OTHERS),
         *((spec, True) for spec in MAIN),
-        *((ChunkedTopK(), hook) for hook in (False, True)),
+        *((spec, hook) for spec in (ChunkedTopK(), "eden") for hook in (False, True)),
     ],
 )
 def test_a_step_neither_waits_nor_uses_the_host(spec, hook, device, counted, host_collectives):
@@ -135,9 +135,26 @@ def test_a_step_neither_waits_nor_uses_the_host(spec, hook, device, counted, hos
     assert c.to_device <= (16 * hvd.size() * (STEPS - WARMUP) if spec == "signsgd" else 0), c
     assert len(host_collectives) <= STEPS - WARMUP
     assert equal_on_all_ranks(training.net)
-    if not hook:  # DDP has other buckets, and test_ddp_torch.py checks their results.
+    # DDP has other buckets, and test_ddp_torch.py checks their results. eden rounds differently.
+    if not hook and spec != "eden":
         on_cpu = Training(unchecked(spec), "cpu").take(range(STEPS))
         assert furthest(training.net, on_cpu.net) <= (1e-4 if "powersgd" in str(spec) else 1e-6)
+
+
+@pytest.mark.parametrize("measured", [False, True])
+def test_the_temporaries_of_eden_stay_under_four_buckets(measured, device):
+    if device.type != "cuda":
+        pytest.skip("needs the statistics of CUDA's allocator")
+    unit = Unit.single("weight", (250, 999))
+    exchange = make_exchange(current().comm, unit, make("eden"), device=device)
+    bucket = torch.randn(unit.size, device=device)
+    exchange.run(bucket, 0)
+    torch.cuda.reset_peak_memory_stats()
+    before = torch.cuda.memory_allocated()
+    exchange.run(bucket, 1, measured)
+    buckets = (torch.cuda.max_memory_allocated() - before) / bucket.nbytes
+    print(f"peak of {buckets:.2f} buckets")
+    assert buckets < 4
 
 
 def test_two_phases_of_a_torch_codec_stay_on_the_device(device, counted, monkeypatch):

@@ -26,7 +26,7 @@ pytestmark = [
 
 needs_tensorflow = pytest.mark.skipif(BACKEND != "tensorflow", reason="of the TensorFlow backend")
 
-SPECS = ("int8", "onebit", "topk:ratio=0.05", "dgc:ratio=0.05", "powersgd:rank=2", "sketch")
+SPECS = ("int8", "eden", "onebit", "topk:ratio=0.05", "dgc:ratio=0.05", "powersgd:rank=2", "sketch")
 WIDTH, INNER = 160, 130
 
 

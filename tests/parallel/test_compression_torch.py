@@ -36,6 +36,7 @@ SPECS = (
     "fp8",
     "int8",
     "int4",
+    "eden",
     "qsgd",
     "terngrad",
     "natural",

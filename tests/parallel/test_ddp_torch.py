@@ -30,7 +30,7 @@ pytestmark = [
 ]
 
 STEPS = 5
-SPECS = ("int8:error_feedback=fp32", "onebit", "topk:ratio=0.05", "powersgd:rank=2")
+SPECS = ("int8:error_feedback=fp32", "onebit", "topk:ratio=0.05", "powersgd:rank=2", "eden")
 #: Options of DistributedDataParallel; small buckets, so that it rebuilds them after the first step.
 MODES = {
     "usual": {},
@@ -371,7 +371,7 @@ def test_an_optimizer_of_master_weights_is_accepted_with_a_warning(caplog):
 def test_auto_suits_the_strictest_optimizer_or_an_unknown_one(kinds):
     optimizers = [getattr(torch.optim, kind)([torch.zeros(2, 2)]) for kind in kinds]
     policy = sys.modules[hvd.comm_hook.__module__]._compatible(policy_of("auto"), optimizers, False)
-    assert policy.auto.candidates == ("none", "fp16", "int8")
+    assert policy.auto.candidates == ("none", "bf16", "int8")
 
 
 def test_the_state_of_another_model_is_refused():

@@ -45,6 +45,7 @@ FEATURES = {
     "plain": {},
     "fp16": {"compression": "fp16"},
     "bf16": {"compression": "bf16"},
+    "eden": {"compression": "eden"},
     "int8": {"compression": unchecked("int8")},
     "powersgd": {"compression": unchecked("powersgd:rank=2")},
     "topk": {"compression": unchecked("topk:ratio=0.05")},
@@ -148,7 +149,8 @@ def test_horovod_carries_the_gradients(device, monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "name", ["plain", "bf16", "int8", "powersgd", "topk", "plugin", "zero1", "zero2", "adasum"]
+    "name",
+    ["plain", "bf16", "int8", "eden", "powersgd", "topk", "plugin", "zero1", "zero2", "adasum"],
 )
 def test_no_gradient_byte_goes_through_the_host(name, device, counted):
     if device.type == "cpu":

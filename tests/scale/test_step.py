@@ -95,7 +95,9 @@ class FlatMirror(MirrorCommunicator):
 
 
 @pytest.mark.parametrize("per_node", [1, 4])
-@pytest.mark.parametrize("spec", ["int8", "onebit", "topk:ratio=0.01", "topk:ratio=0.00001"])
+@pytest.mark.parametrize(
+    "spec", ["int8", "eden", "onebit", "topk:ratio=0.01", "topk:ratio=0.00001"]
+)
 def test_a_compressed_cpu_bucket_has_no_loop_over_the_ranks(spec, per_node, monkeypatch):
     layout = plan([Parameter("weight", (256, 256), np.dtype(np.float32))], 1 << 30)
     lines = []

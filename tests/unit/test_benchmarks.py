@@ -42,10 +42,10 @@ def test_losses_are_compared_with_the_baseline_of_the_same_seeds(load: Any) -> N
     refused = bench.Method("allreduce", "onebit")
     outcomes[bench.runs_of("text", 2, refused)[0]] = bench.Outcome(refused="does not converge")
     assert bench.table("text", 2, bench.points("text", 2, [*methods, refused], outcomes)).rows == [
-        ["allreduce", "3", "3.000 ± 1.000", "+0.0%", "50.0%", "400.00", "1"],
-        ["sparseloco, inner rate 0.5", "1", "2.020", "+1.0%", "50.0%", "0.40", "1,000"],
-        ["alone", "1", "2.200", "+10.0%", "50.0%", "", ""],
-        ["onebit", "", "refused", "", "", "", ""],
+        ["allreduce", "3", "3.000 ± 0.577", "+0.0% ± 0.0%", "50.0%", "400.00", "1.0", "", ""],
+        ["sparseloco, inner rate 0.5", "1", "2.020", "+1.0%", "50.0%", "0.40", "1,000.0", "", ""],
+        ["alone", "1", "2.200", "+10.0%", "50.0%", "", "", "", ""],
+        ["onebit", "", "refused", "", "", "", "", "", ""],
     ]
 
 
@@ -69,9 +69,12 @@ def test_workers_as_threads_train_like_one_worker_with_the_whole_batch(
     local = divided._replace(strategy="diloco:every=1,lr=1,momentum=0")
     alone, plugin = divided._replace(strategy="alone"), divided._replace(compression="ternary")
     refused = divided._replace(strategy="sparseloco", compression="int4")
-    found = bench.complete([whole, divided, local, alone, plugin, refused], tmp_path / "results")
+    ddp = divided._replace(strategy="ddp")
+    runs = [whole, divided, local, alone, plugin, refused, ddp]
+    found = bench.complete(runs, tmp_path / "results")
     expected = pytest.approx(found[whole].loss, abs=1e-4)
     assert found[divided].loss == expected
+    assert (found[ddp].loss, found[ddp].sent) == (expected, found[divided].sent)
     assert found[local].loss == expected
     assert found[alone].loss != expected
     assert found[divided].sent == 16 * 2 * 7 / 8 * 4 * 23_200

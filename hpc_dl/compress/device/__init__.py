@@ -2,8 +2,8 @@
 
 The kernels are plain torch operations that round as IEEE 754 specifies: products and sums are not
 fused, and a sum takes one operation per term, in the host's order. Division needs care; see
-``base.divide``. They run on any device, including the CPU. Only PowerSGD differs from the host, by
-rounding.
+``base.divide``. They run on any device, including the CPU. Only PowerSGD and the encoder of
+``eden`` differ from the host, by rounding.
 
 This package imports torch, so the core imports it only when it is given a tensor.
 """
@@ -38,7 +38,7 @@ def kernels_of(compressor: Compressor) -> Any:
     Returns:
         A ``DeviceCodec`` for a ``Codec``, a ``Select`` for a ``Sparsifier``, ``Rounds`` for an
         ``AllReduced``; None where there is none, or none for these options. A ``TensorCodec`` is
-        its own implementation, and is wrapped in ``TensorKernels``.
+        its own implementation, and is wrapped in ``TensorKernels``. ``eden`` has ``DeviceEden``.
     """
     if isinstance(compressor, TensorCodec):
         return TensorKernels(compressor)
@@ -60,8 +60,8 @@ def stays_on_device(compressor: Compressor, rank: int) -> bool:
     if rank == 0:
         _warn_once(
             f"compression {compressor.name!r} has no kernels for accelerators (with these "
-            "options), so its gradients are copied to the host and back in every step; int8, "
-            "topk and powersgd stay on the device"
+            "options), so its gradients are copied to the host and back in every step; bf16, "
+            "int8 and eden stay on the device"
         )
     return False
 

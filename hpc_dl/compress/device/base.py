@@ -90,7 +90,9 @@ class DeviceCodec(ABC):
             The payload of each shard.
         """
         values = x if residual is None else residual.add_(x)
-        draws = _draws(shards, self.values_per_draw, x.device) if self.random else x.new_empty(0)
+        draws = (
+            random_bits(shards, self.values_per_draw, x.device) if self.random else x.new_empty(0)
+        )
         encoded = self._encode(values, draws)
         if residual is not None:
             residual.sub_(self._decode(encoded, len(residual)))
@@ -120,7 +122,9 @@ class DeviceCodec(ABC):
         A shorter last block is padded.
         """
         values = x if residual is None else residual.add_(x)
-        draws = _draws(shards, self.values_per_draw, x.device) if self.random else x.new_empty(0)
+        draws = (
+            random_bits(shards, self.values_per_draw, x.device) if self.random else x.new_empty(0)
+        )
         numbers, codes = encoded = self._encode(values, draws)
         if residual is not None:
             residual.sub_(self._decode(encoded, len(residual)))
@@ -252,7 +256,9 @@ def sum_in_lanes(rows: torch.Tensor) -> torch.Tensor:
     return lanes[:, 0]
 
 
-def _draws(shards: Sequence[Shard], values_per_draw: int, device: torch.device) -> torch.Tensor:
+def random_bits(
+    shards: Sequence[Shard], values_per_draw: int, device: torch.device
+) -> torch.Tensor:
     """Return 24 random bits for each value or group: those of ``compress.random`` for the keys.
 
     They are computed in int64, which holds all products, as torch has few operations on uint32.

@@ -1,6 +1,6 @@
 """PowerSGD on an accelerator, without host synchronization.
 
-A matrix takes three matrix products. Everything else is batched over the matrices of a bucket.
+A matrix takes four matrix products. Everything else is batched over the matrices of a bucket.
 """
 
 from collections.abc import Iterator, Sequence
@@ -108,6 +108,10 @@ class DevicePowerSgd:
             ps = self._orthonormal(p_all)
             for m, q_part, p in zip(ms, qs, ps, strict=True):
                 torch.mm(p.t(), m, out=q_part)
+            if residual is not None and iteration == self._compressor.iterations - 1:
+                # Q is still this rank's own; see ``Factors.expand``.
+                for matrix, m, q_part, p in zip(layout.matrices, ms, qs, ps, strict=True):
+                    torch.addmm(m, p, q_part, alpha=-1, out=matrix.of(residual))
             buffer: Any = q
             yield Round(buffer, "average")
         for matrix, q_part, p in zip(layout.matrices, qs, ps, strict=True):
@@ -115,9 +119,7 @@ class DevicePowerSgd:
         if layout.dense:
             parts = dense.split([stop - start for start, stop in layout.dense])
             torch._foreach_copy_([out[start:stop] for start, stop in layout.dense], parts)
-        if residual is not None:
-            torch.sub(x, out, out=residual)
-            if layout.dense:
+            if residual is not None:
                 torch._foreach_zero_([residual[start:stop] for start, stop in layout.dense])
 
     def _normalize(self, q: torch.Tensor) -> None:

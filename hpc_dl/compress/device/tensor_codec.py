@@ -2,6 +2,7 @@
 
 import warnings
 from collections.abc import Callable
+from dataclasses import fields, is_dataclass
 from typing import Any
 
 import numpy as np
@@ -18,7 +19,7 @@ ALIGNMENT = 16
 
 
 def is_immutable(codec: TensorCodec) -> bool:
-    """Return whether a codec is a frozen dataclass without a list, dict or the like.
+    """Return whether a codec is a frozen dataclass without a tensor, list, dict or the like.
 
     Any other may keep state between calls. That state would mix up slices and means with whole
     gradients, and a tensor that it kept from ``torch.vmap`` would be unusable.
@@ -28,7 +29,17 @@ def is_immutable(codec: TensorCodec) -> bool:
     except TypeError:
         return False
     options = getattr(codec, "__dataclass_params__", None)
-    return options is not None and bool(options.frozen)
+    return options is not None and bool(options.frozen) and not _holds_torch_state(codec)
+
+
+def _holds_torch_state(value: object) -> bool:
+    """Return whether a value holds one of torch's mutable objects, which are hashable."""
+    if isinstance(value, tuple | frozenset):
+        return any(map(_holds_torch_state, value))
+    if is_dataclass(type(value)):
+        declared = (getattr(value, field.name, None) for field in fields(value))  # type: ignore[arg-type]
+        return _holds_torch_state((*declared, *getattr(value, "__dict__", {}).values()))
+    return isinstance(value, torch.Tensor | torch.Generator | torch.nn.Module)
 
 
 class TensorKernels:

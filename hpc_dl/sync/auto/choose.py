@@ -21,7 +21,6 @@ import numpy as np
 from hpc_dl.comm import Communicator
 from hpc_dl.comm.streams import is_resident
 from hpc_dl.compress import Auto, Policy, policy_of
-from hpc_dl.compress.compatibility import default_candidates
 from hpc_dl.core import resources
 from hpc_dl.core.arrays import Parameter
 from hpc_dl.core.averages import median
@@ -126,11 +125,6 @@ class Chooser:
         mine = [median(each[WARMUP_STEPS:] or each or [0.0]) for each in series]
         step, waited, backward = slowest(comm, *mine)
         if not self._predictions:
-            # The optimizer has narrowed the defaults already, unless it is SGD. The world size
-            # does so only now, because the ranks of an elastic job may start at different sizes.
-            if self._auto.candidates == Auto().candidates:
-                self._names = list(default_candidates("sgd", comm.size))
-                self._policies = [policy_of(name) for name in self._names]
             load = max(0.0, step - waited), backward
             *self._predictions, dense = self._predict(comm, parameters, capacity, device, *load)
             self._dense_step = step

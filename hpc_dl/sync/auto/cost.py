@@ -28,7 +28,7 @@ CONCURRENT_MESSAGES = 8
 #: The number of nodes above which a float32 all-reduce is modeled as a ring, as in ``comm.mpi``.
 MAX_DIRECT_RANKS = 32
 #: The baselines with which the table compares every row, if they are present.
-CONTROLS = ("none", "fp16")
+CONTROLS = ("none", "fp16", "bf16")
 #: Marks the choice in the table.
 MARK = "<-"
 

@@ -5,8 +5,10 @@ from typing import Any
 
 from hpc_dl.comm import Communicator
 from hpc_dl.compress import AllReduced, Codec, Scheme, TensorCodec, Unit
+from hpc_dl.compress.eden import Eden
 from hpc_dl.compress.powersgd import PowerSgd
 from hpc_dl.sync.exchange.base import Exchange, Health
+from hpc_dl.sync.exchange.eden import EdenExchange
 from hpc_dl.sync.exchange.gather import GatherExchange
 from hpc_dl.sync.exchange.hierarchical import HierarchicalExchange, NodeSplit, supports_hierarchy
 from hpc_dl.sync.exchange.rounds import LowRankExchange, RoundsExchange
@@ -57,6 +59,8 @@ def make_exchange(
         kind = TensorCodecExchange
     elif isinstance(scheme.compressor, AllReduced):
         kind = RoundsExchange
+    elif isinstance(scheme.compressor, Eden):
+        kind = EdenExchange
     elif isinstance(scheme.compressor, Codec):
         batched = uses_flat_collectives(comm) and type(scheme.compressor) in HEADER_FIELDS
         kind = BatchedTwoPhaseExchange if batched else TwoPhaseExchange

@@ -15,9 +15,11 @@ from hpc_dl.comm.streams import is_resident
 from hpc_dl.compress import Array, Codec, Scheme, Sparse, Sparsifier, State, Step, TensorCodec, Unit
 from hpc_dl.compress.device import DeviceCodec, Select, Shard, kernels_of
 from hpc_dl.compress.device.select import select_largest
+from hpc_dl.compress.eden import Eden
 from hpc_dl.compress.powersgd import PowerSgd
 from hpc_dl.compress.topk import Threshold
 from hpc_dl.sync.exchange.base import Exchange
+from hpc_dl.sync.exchange.device_eden import DeviceEdenExchange, ResidentEdenExchange
 from hpc_dl.sync.exchange.device_memory import DeviceMemory as DeviceMemory
 from hpc_dl.sync.exchange.device_memory import ResidentMemory
 from hpc_dl.sync.exchange.gather import GatherExchange
@@ -35,6 +37,7 @@ from hpc_dl.sync.exchange.two_phase import TwoPhaseExchange
 #: The resident exchange for the first class of which the compressor is an instance.
 _RESIDENT: dict[type, type[Exchange]] = {
     TensorCodec: ResidentTensorCodecExchange,
+    Eden: ResidentEdenExchange,
     Codec: ResidentTwoPhaseExchange,
     Threshold: ResidentThresholdExchange,
     Sparsifier: ResidentTopKExchange,
@@ -124,6 +127,8 @@ def make_device_exchange(
     memory = DeviceMemory(device)
     if isinstance(compressor, TensorCodec):
         return TensorCodecExchange(comm, unit, scheme, seed, memory)
+    if isinstance(compressor, Eden):
+        return DeviceEdenExchange(comm, unit, scheme, seed, memory)
     if isinstance(compressor, Codec):
         return DeviceTwoPhaseExchange(compressor, comm, unit, scheme, seed, memory)
     if isinstance(compressor, Sparsifier):

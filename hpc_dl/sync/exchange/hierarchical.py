@@ -11,6 +11,7 @@ load across both modes and any world size.
 
 import os
 from collections.abc import Callable
+from itertools import chain
 from typing import Any, cast
 
 import numpy as np
@@ -104,7 +105,8 @@ class HierarchicalExchange(Exchange):
         start = self._node.rank * self._width
         self._here = slice(min(start, unit.size), min(start + self._width, unit.size))
         self._segments = _clip_segments(unit, self._here)
-        own = Unit(tuple(self._segments.values()), self._width)
+        pieces = (_with_rows(whole, part, start) for whole, part in self._segments.items())
+        own = Unit(tuple(chain.from_iterable(pieces)), self._width)
         # Shared momentum is replicated, so it is applied here, to the full bucket.
         self._inner = make_inner(cross, own, scheme._replace(shared_momentum=0.0))
         self._inner.ranks = comm.size
@@ -184,12 +186,13 @@ class HierarchicalExchange(Exchange):
 
     def _load(self, saved: dict[str, Array]) -> None:
         super()._load(saved)
+        keys = saved.keys() & {"residual", "server", "magnitudes"}
+        self._inner.load_arrays(
+            {key: _padded(Memory(), saved[key][self._here], self._width) for key in keys}
+        )
         if self._inner.residual is None:
             return
         residuals = {key: saved[key] for key in ("residual", "server") if key in saved}
-        self._inner.load_arrays(
-            {key: _padded(Memory(), x[self._here], self._width) for key, x in residuals.items()}
-        )
         carry = np.zeros(self.unit.size, np.float32)
         for key, value in residuals.items():
             carry += value * np.float32(self.ranks if key == "server" else 1)
@@ -212,6 +215,19 @@ def _clip_segments(unit: Unit, here: slice) -> dict[Segment, Segment]:
             name = f"{segment.name}[{first - segment.offset}:]"
             clipped[segment] = Segment(name, (stop - first,), first - here.start)
     return clipped
+
+
+def _with_rows(whole: Segment, part: Segment, start: int) -> list[Segment]:
+    """Split a parameter's flat part of the slice at ``start`` into whole rows and their remains."""
+    width = whole.size // whole.shape[0] if len(whole.shape) > 1 else whole.size
+    head = min(part.size, (whole.offset - start - part.offset) % width)
+    rows, tail = divmod(part.size - head, width)
+    pieces = (
+        Segment(part.name, (head,), part.offset),
+        Segment(part.name, (rows, width), part.offset + head),
+        Segment(part.name, (tail,), part.stop - tail),
+    )
+    return [piece for piece in pieces if piece.size]
 
 
 def _padded(memory: Memory, x: Any, size: int) -> Any:

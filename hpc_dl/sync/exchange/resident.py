@@ -600,7 +600,8 @@ class ResidentHierarchicalExchange(HierarchicalExchange, ResidentExchange):
     def _split(self, clones: Tensors) -> tuple[Tensors, Tensors]:
         """Separate this exchange's clones from those of the inner one."""
         own = dict(clones)
-        inner = {key: own.pop(key) for key in self._inner._residuals()}
+        keys = self._inner._residuals() | self._inner._plain_state()
+        inner = {key: own.pop(key) for key in keys}
         return own, inner
 
 

@@ -143,18 +143,18 @@ def test_the_best_of_a_slow_link_is_strong_and_of_a_fast_one_none() -> None:
 @pytest.mark.parametrize("bandwidth", ["10Mbit", "1Gbit", "40Gbit", "10Tbit"])
 def test_the_marked_one_is_the_best(bandwidth: str) -> None:
     found = rows(bandwidth=bandwidth)
-    assert list(found) == ["none", "fp16", "int8", "int4"]  # as `auto` with Adam
+    assert list(found) == ["none", "bf16", "int8", "eden"]  # as `auto` with Adam
     chosen = found[best(found)]["step"]
     assert chosen <= 1.031 * min(row["step"] for row in found.values())
 
 
 def test_ratios_are_those_of_the_bytes() -> None:
     found = rows("--optimizer", "sgd")
-    assert (*found, "topk") == tuple(rows("--optimizer", "sgd", ranks=4)) == Auto().candidates
+    assert tuple(found) == tuple(rows("--optimizer", "sgd", ranks=4)) == Auto().candidates
     ratios = {name: found["none"]["sent"] / row["sent"] for name, row in found.items()}
     assert ratios["none"] == 1
-    assert ratios["fp16"] == pytest.approx(2, rel=1e-3)  # padded
-    assert ratios["int4"] == pytest.approx(7.9, rel=0.01)
+    assert ratios["bf16"] == pytest.approx(2, rel=1e-3)  # padded
+    assert ratios["eden"] == pytest.approx(20.8, rel=0.01)
     assert found["none"]["sent"] == pytest.approx(2 * 7 / 8 * 4 * 25e6, rel=0.01)
 
 
@@ -169,7 +169,7 @@ def test_the_model_has_as_many_parameters_as_one_says(params: int) -> None:
 def test_a_model_of_small_matrices_is_not_compressed() -> None:
     """As by rule in training: ten thousand values are one matrix of 40 KB."""
     found = rows(params="10k")
-    assert {row["sent"] for name, row in found.items() if name != "fp16"} == {found["none"]["sent"]}
+    assert {row["sent"] for name, row in found.items() if name != "bf16"} == {found["none"]["sent"]}
     assert best(found) == "none"
 
 
@@ -223,9 +223,9 @@ def test_the_table_is_that_of_the_automatic_choice(
 
 @pytest.mark.parametrize(
     ("auto", "size", "has_topk"),
-    [(Auto(), 4, True), (Auto(), 5, False), (Auto(("none", "topk")), 5, True)],
+    [(Auto(), 4, False), (Auto(("none", "topk")), 5, True)],
 )
-def test_auto_considers_topk_on_a_few_ranks_or_on_request(
+def test_auto_considers_topk_only_on_request(
     auto: Auto,
     size: int,
     has_topk: bool,
@@ -248,7 +248,7 @@ def test_the_table_compares_with_the_first_where_none_is_no_candidate() -> None:
     assert said.count("<-") == 1
     said = plan().stdout
     assert "than none" in said
-    assert "than fp16" in said
+    assert "than bf16" in said
 
 
 def test_candidates_of_ones_own() -> None:

@@ -32,6 +32,8 @@ def cells(name: str) -> tuple[str, ...]:
     scheme = make(name)
     compressor = scheme.compressor
     feedback = "needed" if compressor.needs_feedback else "optional"
+    if name == "eden":
+        feedback = "on by default"
     warning = "warning" if optimizer_warning(ADAM, scheme) else "yes"
     rows = compressor.row_dtype
     return (

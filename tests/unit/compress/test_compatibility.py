@@ -48,7 +48,7 @@ ALLOWED = [
     (MOMENTUM, "onebit"),
     (MOMENTUM, "powersgd:rank=2"),
     (OTHER, "onebit"),
-    (MOMENTUM, "signsgd"),
+    (MOMENTUM, "signsgd:scale=0.003"),
     (LION, "int8"),
     (LION, "fp16"),
     (ADAM, "int8"),
@@ -86,7 +86,9 @@ def test_the_defaults_of_every_compressor_go_with_some_optimizer(name):
     check_optimizer(SGD, policy_of(name))
 
 
-@pytest.mark.parametrize("name", [n for n in names() if make(n).compressor.needs_feedback])
+@pytest.mark.parametrize(
+    "name", [n for n in names() if make(n).compressor.needs_feedback and n != "eden"]
+)
 def test_compressors_that_need_error_feedback_are_refused_without_it(name):
     policy = policy_of(f"{name}:error_feedback=off")
     for refuse in (
@@ -99,7 +101,9 @@ def test_compressors_that_need_error_feedback_are_refused_without_it(name):
     compatibility.check_error_feedback(unchecked(policy))
 
 
-@pytest.mark.parametrize("spec", ["int4:stochastic=true", "randomk:scale=true", "qsgd", "int8"])
+@pytest.mark.parametrize(
+    "spec", ["int4:stochastic=true", "randomk:scale=true", "qsgd", "int8", "eden:bits=1"]
+)
 def test_unbiased_compressors_need_no_error_feedback(spec):
     compatibility.check_error_feedback(
         policy_of(f"{spec},error_feedback=off" if ":" in spec else spec)
@@ -125,7 +129,7 @@ def test_other_error_feedback_with_adaptive_optimizers_is_a_warning(spec):
     same, warnings = check_optimizer(ADAM, policy)
     assert same == policy
     (text,) = warnings
-    assert "linear in the gradient" in text
+    assert all(words in text for words in ("delay", "lower beta1", "warmup=", "'eden'"))
     assert check_optimizer(MOMENTUM, policy_of(spec))[1] == []
 
 
@@ -148,6 +152,11 @@ def test_long_delays_with_momentum_are_a_warning(name):
     assert check_optimizer(SGD, policy_of(name))[1] == []
 
 
+def test_signs_without_a_scale_with_sgd_are_a_warning():
+    (text,) = check_optimizer(MOMENTUM, policy_of("signsgd"))[1]
+    assert "signsgd:scale=" in text
+
+
 @pytest.mark.parametrize("optimizer", [ADAM, LION])
 def test_signs_without_a_scale_with_adaptive_optimizers_are_a_warning(optimizer):
     """Adam divides a sign by the root mean square of signs, which is one: it is allowed."""
@@ -164,7 +173,7 @@ def test_signs_without_a_scale_with_adaptive_optimizers_are_a_warning(optimizer)
 def test_error_feedback_with_an_optimizer_that_takes_signs_is_a_warning(spec):
     same, (text,) = check_optimizer(LION, policy_of(spec))
     assert same == policy_of(spec)
-    assert "linear in the gradient; Lion is not" in text
+    assert "momentum of Lion does not tolerate delay" in text
     assert "OneBitAdam" not in text  # It replaces Adam, not this optimizer.
 
 
@@ -172,10 +181,10 @@ def test_error_feedback_with_an_optimizer_that_takes_signs_is_a_warning(spec):
     ("optimizer", "candidates"),
     [
         (MOMENTUM, Auto().candidates),
-        (ADAM, ("none", "fp16", "int8", "int4")),
-        (LION, ("none", "fp16", "int8")),
-        (OptimizerTraits("Muon", "other", momentum=0.95), ("none", "fp16", "int8")),
-        (compatibility.UNKNOWN, ("none", "fp16", "int8")),
+        (ADAM, ("none", "bf16", "int8", "eden")),
+        (LION, ("none", "bf16", "int8")),
+        (OptimizerTraits("Muon", "other", momentum=0.95), ("none", "bf16", "int8")),
+        (compatibility.UNKNOWN, ("none", "bf16", "int8")),
     ],
     ids=described,
 )

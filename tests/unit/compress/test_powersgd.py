@@ -57,6 +57,7 @@ def _reference(
     """Run a step of the paper's algorithm; return the average, the residuals and each Q."""
     out = np.mean(xs, axis=0)
     after = {}
+    residuals = [np.zeros_like(x) for x in xs]
     for name, shape in MATRICES.items():
         segment = next(item for item in UNIT.segments if item.name == name)
         matrices = [segment.of(x).reshape(shape) for x in xs]
@@ -66,13 +67,8 @@ def _reference(
             now = np.mean([matrix.T @ p for matrix in matrices], axis=0)
         segment.of(out).reshape(shape)[...] = p @ now.T
         after[name] = now
-    residuals = []
-    for x in xs:
-        residual = np.zeros_like(x)
-        for segment in UNIT.segments:
-            if segment.name in MATRICES:
-                segment.of(residual)[...] = segment.of(x) - segment.of(out)
-        residuals.append(residual)
+        for residual, matrix in zip(residuals, matrices, strict=True):
+            segment.of(residual).reshape(shape)[...] = matrix - p @ p.T @ matrix
     return out, residuals, after
 
 

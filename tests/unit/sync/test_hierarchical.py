@@ -332,3 +332,32 @@ def test_rescaling_reaches_the_residuals_of_slices_and_loaded_ones(residual, dev
                 np.testing.assert_array_equal(state[key], before[name][key] / 4)
 
     run_threads(4, main)
+
+
+def test_eden_resumes_exactly_and_keeps_unused_rows_across_slices(device, monkeypatch):
+    def table(x):
+        return x[..., : 33 * 127].reshape(*x.shape[:-1], 33, 127)
+
+    def with_unused_rows(rank, step, dense=gradient):
+        x = dense(rank, step)
+        table(x)[step % 2 :: 2] = 0
+        return x
+
+    monkeypatch.setitem(globals(), "gradient", with_unused_rows)
+    run = partial(train, make("eden"), 2, 3, device=device, poisoned=[1])
+    whole, _, _ = run(range(5))
+    np.testing.assert_array_equal(run(range(3, 5), states=run(range(3))[1])[0], whole[3:])
+    assert np.isnan(whole[1, USED]).all()
+    for step in (0, 2, 3):
+        assert table(whole[step]).any(1).tolist() == [row % 2 != step % 2 for row in range(33)]
+
+
+@pytest.mark.parametrize(("nodes", "per_node"), [(3, 2), (6, 1), (2, 2), (3, 1)])
+def test_eden_keeps_the_replicas_equal_after_a_change_of_topology(nodes, per_node, device):
+    size = nodes * per_node
+    _, states, _ = train(make("eden"), 2, 3, range(3), device)
+    if size != len(states):
+        states = [reshard(states)] * size
+    results, _, _ = train(make("eden"), nodes, per_node, range(3, 6), device, states)
+    wanted = exact(size, range(3, 6))
+    assert results.sum(0) @ wanted / (wanted @ wanted) == pytest.approx(1, abs=0.05)
