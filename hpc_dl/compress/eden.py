@@ -130,10 +130,10 @@ class HostEden:
         """Take in a step's average. Where that is zero or NaN, the magnitudes stay."""
         update(magnitudes, average)
 
-    def checksum(self, magnitudes: Floats) -> NDArray[np.int64]:
-        """Return a checksum and its negative, whose maxima show whether the ranks agree."""
-        total = magnitudes.view(np.int32).sum(dtype=np.int64)
-        return np.array([total, -total])
+    def checksum(self, magnitudes: Floats) -> NDArray[np.int32]:
+        """Return a checksum and its complement, whose maxima show whether the ranks agree."""
+        total = magnitudes.view(np.int32).sum(dtype=np.int32)
+        return np.array([total, ~total])
 
     def reset_if(self, flag: bool, magnitudes: Floats) -> None:
         """Forget the earlier averages if ``flag`` is true."""
@@ -167,7 +167,7 @@ def _pack(levels: Any, codes: Any, bits: int) -> None:
     top = np.float32((1 << bits) - 1)
     for k in range(8 // bits):
         part = levels[k * width : (k + 1) * width]
-        place = np.float32(1 << k * bits) * np.float32(0.5)
+        place = np.float32(1 << (k * bits)) * np.float32(0.5)
         for j in range(width):
             codes[j] |= np.uint8(np.int32((part[j] + top) * place))
 
@@ -178,8 +178,8 @@ def _unpack(codes: Any, levels: Any, bits: int) -> None:
     top = np.float32((1 << bits) - 1)
     for k in range(8 // bits):
         part = levels[k * width : (k + 1) * width]
-        mask = np.uint8((1 << bits) - 1 << k * bits)
-        factor = np.float32(2) / np.float32(1 << k * bits)
+        mask = np.uint8(((1 << bits) - 1) << (k * bits))
+        factor = np.float32(2) / np.float32(1 << (k * bits))
         for j in range(width):
             part[j] = np.float32(np.uint8(codes[j] & mask)) * factor - top
 
@@ -196,7 +196,7 @@ def _encode(
     records: Any,
 ) -> None:
     bits = (records.shape[1] - HEADER_BYTES) * 8 // BLOCK
-    half = np.float32(1 << bits - 1)
+    half = np.float32(1 << (bits - 1))
     a = np.empty(BLOCK, np.float32)
     b = np.empty(BLOCK, np.float32)
     levels = np.empty(BLOCK, np.float32)
@@ -238,7 +238,7 @@ def _encode(
                 a[j] = z * z
                 b[j] = z * level
             scale = _sum_of_sizes(a, lanes) / _sum_of_sizes(b, lanes) * mean * _PER_VALUE
-            word = np.int64(np.float32(scale).view(np.uint32)) + 0x8000 >> 16
+            word = (int(np.float32(scale).view(np.uint32)) + 0x8000) >> 16
             _pack(levels, records[number, HEADER_BYTES:], bits)
             if len(residual):
                 scale = np.uint32(word << 16).view(np.float32)
@@ -316,7 +316,7 @@ def _values_of(records: Bytes, magnitudes: Floats, table: NDArray[np.int8]) -> F
     top = (1 << bits) - 1
     windows, words = records[:, :HEADER_BYTES].copy().view("<u2").T
     scales = (words.astype(np.uint32) << np.uint32(16)).view(np.float32)
-    codes = records[:, None, HEADER_BYTES:] >> np.arange(0, 8, bits, np.uint8)[:, None] & top
+    codes = records[:, None, HEADER_BYTES:] >> np.arange(0, 8, bits, dtype=np.uint8)[:, None] & top
     rotated = _hadamard(2 * codes.reshape(-1, BLOCK).astype(np.float32) - top)
     rotated *= np.lib.stride_tricks.sliding_window_view(table, BLOCK)[windows]
     values: Floats = (rotated * scales[:, None]).reshape(-1)[: len(magnitudes)] * magnitudes
@@ -335,7 +335,7 @@ def _encode_reference(
     records: Bytes,
 ) -> None:
     bits = (records.shape[1] - HEADER_BYTES) * 8 // BLOCK
-    half = 1 << bits - 1
+    half = 1 << (bits - 1)
     if len(residual):
         x = ERROR_DECAY * residual + x
     windows = hashed(key, np.arange(len(records), dtype=np.uint32)) >> np.uint32(16)
@@ -346,11 +346,13 @@ def _encode_reference(
     z = rotated * (np.float32(1) / mean)
     steps = np.clip(np.floor(z * gain), -half, half - 1)
     scales = _sums_of_sizes(z * z) / _sums_of_sizes(z * (2 * steps + 1)) * mean * _PER_VALUE
-    words = np.where(is_coded, scales.view(np.uint32) + 0x8000 >> 16, 0)
+    words = np.where(is_coded, (scales.view(np.uint32) + 0x8000) >> 16, 0)
     words[~np.isfinite(mean)] = _BFLOAT16_NAN
     records[:, :HEADER_BYTES] = np.column_stack([windows, words]).astype("<u2").view(np.uint8)
     codes = np.where(is_coded, steps + half, 0).astype(np.uint8)
-    shifted = codes.reshape(len(codes), 8 // bits, -1) << np.arange(0, 8, bits, np.uint8)[:, None]
+    shifted = (
+        codes.reshape(len(codes), 8 // bits, -1) << np.arange(0, 8, bits, dtype=np.uint8)[:, None]
+    )
     records[:, HEADER_BYTES:] = shifted.sum(1, np.uint8)
     if len(residual):
         errors = x - _values_of(records, magnitudes, table)

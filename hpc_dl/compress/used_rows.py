@@ -64,9 +64,11 @@ class UsedRows:
         """Return each block's record, followed by its flags."""
         return np.hstack([records, flags])
 
-    def clear_unused(self, flags: Bytes, x: Floats) -> None:
-        """Zero the rows whose flag is not set."""
-        clear(x, self._bounds, np.unpackbits(flags, bitorder="little"))
+    def clear_unused(self, flags: Bytes, parts: list[tuple[Floats, int]]) -> None:
+        """Zero the rows whose flag is not set, in arrays that start at these bucket offsets."""
+        unpacked = np.unpackbits(flags, bitorder="little")
+        for x, start in parts:
+            clear(x, np.clip(self._bounds - start, 0, len(x)), unpacked)
 
 
 def _find(x: Any, bounds: Any, flags: Any) -> None:

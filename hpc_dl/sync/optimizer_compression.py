@@ -39,7 +39,7 @@ COMMON_KEYS = ("step", "guard", RESHARDED)
 #: Entries that keep their meaning under another compression scheme.
 _PORTABLE_KEYS = ("residual", *COMMON_KEYS)
 #: Entries that have one value per element of the parameter.
-_FLAT_KEYS = frozenset({"residual", "server", "momentum", "shared", "magnitudes"})
+_FLAT_KEYS = frozenset({"residual", "server", "momentum", "shared"})
 log = logging.getLogger("hpc_dl.compress")
 
 

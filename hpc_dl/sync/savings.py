@@ -23,7 +23,7 @@ TYPICAL = (Unit(tuple(Segment(f"matrix{i}", SHAPE, i << 20) for i in range(6)), 
 #: The world size for nominal ratios, since some encodings widen with the number of ranks.
 RANKS = 4
 #: The compressors that a warning may recommend, from the least lossy, with their conditions.
-ALTERNATIVES = {"bf16": "", "int8": "", "int4": "", "powersgd": " with SGD"}
+ALTERNATIVES = {"bf16": "", "int8": "", "eden": " with SGD or Adam"}
 
 _warned: set[tuple[str, int]] = set()
 
@@ -78,7 +78,7 @@ def low_ratio_warning(
     if not getattr(compressor, "fixed", True):
         return (
             f"{subject} sends every worker's entries to all others, so on {size} workers it can "
-            "reach less than half of its ratio on two. Use compression='int4', whose traffic does "
+            "reach less than half of its ratio on two. Use compression='int8', whose traffic does "
             "not grow with the number of workers"
         )
     if compressor.name == "chunked_topk":

@@ -88,7 +88,7 @@ class DistributedGradientTape(tf.GradientTape):
             device_dense: Ignored; accepted for compatibility with Horovod.
             device_sparse: Ignored; accepted for compatibility with Horovod.
             compression: The gradient compression: a spec such as ``"fp16"`` or
-                ``"topk:ratio=0.01"`` (see ``hpc-dl compress list``), a mapping, an object from
+                ``"eden:bits=2"`` (see ``hpc-dl compress list``), a mapping, an object from
                 ``hpc_dl.compress``, a list of ``(pattern, compression)`` rules, or a Horovod-style
                 class with ``compress`` and ``decompress``.
             sparse_as_dense: Convert ``tf.IndexedSlices`` to dense tensors before reducing them.

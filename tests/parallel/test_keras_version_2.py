@@ -272,7 +272,7 @@ def test_keras_3_exports_a_synchronized_layer(tmp_path):
     x = data(1)[0]
     net(x, training=True)
     if hvd.rank() == 0:
-        net.export(str(tmp_path), verbose=False)
+        net.export(str(tmp_path))
         loaded = tf.saved_model.load(tmp_path)
         np.testing.assert_allclose(loaded.serve(x), net(x), atol=1e-6)
 

@@ -78,9 +78,9 @@ class DeviceEden:
         torch.where(is_used, new, magnitudes, out=magnitudes)
 
     def checksum(self, magnitudes: Tensor) -> Tensor:
-        """Return a checksum and its negative, whose maxima show whether the ranks agree."""
-        total = magnitudes.view(torch.int32).sum()
-        return torch.stack([total, -total])
+        """Return a checksum and its complement, whose maxima show whether the ranks agree."""
+        total = magnitudes.view(torch.int32).sum(dtype=torch.int32)
+        return torch.stack([total, ~total])
 
     def reset_if(self, flag: Tensor, magnitudes: Tensor) -> None:
         """Forget the earlier averages if ``flag`` is true."""
@@ -99,7 +99,7 @@ class DeviceEden:
         if bits == 1:
             codes = (z >= 0).view(torch.uint8)
         else:
-            half = 1 << bits - 1
+            half = 1 << (bits - 1)
             steps = (z * float(eden.GAINS[bits])).floor_().clamp_(-half, half - 1).add_(half)
             codes = steps.to(torch.uint8)
             products = steps.sub_(half - 0.5).mul_(z).sum(1, keepdim=True).mul_(2)
@@ -140,6 +140,7 @@ class DeviceUsedRows:
 
     def __init__(self, unit: Unit, device: torch.device):
         self._bounds = upload(row_bounds(unit), device)
+        self._size = unit.size
         self._blocks = -(-unit.size // BLOCK)
         self._bits = 8 * flag_bytes(unit) * self._blocks
 
@@ -158,10 +159,12 @@ class DeviceUsedRows:
         """Return each block's record, followed by its flags."""
         return torch.cat([records, flags], 1)
 
-    def clear_unused(self, flags: Tensor, x: Tensor) -> None:
-        """Zero the rows whose flag is not set."""
+    def clear_unused(self, flags: Tensor, parts: list[tuple[Tensor, int]]) -> None:
+        """Zero the rows whose flag is not set, in tensors that start at these bucket offsets."""
         starts = self._bounds[:-1]
         is_unused = ~unpack_bits(flags.reshape(-1), len(starts))
-        changes = torch.zeros_like(x, dtype=torch.int8)
+        changes = flags.new_zeros(self._size, dtype=torch.int8)
         changes.index_copy_(0, starts, pad(is_unused.view(torch.int8), (1, 0)).diff())
-        x.masked_fill_(changes.cumsum_(0).view(torch.bool), 0)
+        mask = changes.cumsum_(0).view(torch.bool)
+        for x, start in parts:
+            x.masked_fill_(mask[start : start + len(x)], 0)

@@ -16,6 +16,7 @@ from hpc_dl.compress.random import key_of
 from hpc_dl.compress.used_rows import UsedRows, flag_bytes
 from hpc_dl.sync.exchange.base import Attempt, StepState
 from hpc_dl.sync.exchange.two_phase import ShardedExchange, uses_flat_collectives
+from hpc_dl.sync.traffic import allreduce_bytes
 
 
 class EdenExchange(ShardedExchange):
@@ -28,7 +29,6 @@ class EdenExchange(ShardedExchange):
         self._blocks = np.array([-(-(b - a) // BLOCK) for a, b in self._shards], np.int64)
         """The number of blocks in each rank's shard."""
         self._flag_bytes = flag_bytes(self.unit)
-        self._has_compared = False
         with self.memory.in_stream():
             self._kernels, self._rows = self._make_kernels()
             self._magnitudes = self.memory.zeros(self.unit.size)
@@ -40,22 +40,22 @@ class EdenExchange(ShardedExchange):
     def _attempt(
         self, bucket: Floats, number: int, measure: bool, wire: np.dtype[Any] | None
     ) -> Attempt:
-        if not self._has_compared:
-            self._compare_magnitudes()
         with np.errstate(all="ignore"):
             return super()._attempt(bucket, number, measure, wire)
 
-    def _compare_magnitudes(self) -> None:
-        """Start over if the ranks have loaded different magnitudes, or the replicas would differ.
+    def _compare_magnitudes(self) -> int:
+        """Start over if the ranks' magnitudes differ, and return the bytes sent to find out.
 
-        That happens if a rank is new, or if the slices of hierarchical compression have moved.
+        They differ if a rank is new, if only some have loaded a state, or if the slices of
+        hierarchical compression have moved. The replicas would then decode different averages.
         """
         extremes = self._kernels.checksum(self._magnitudes)
         self.memory.allreduce(self.comm, extremes, Op.MAX)
-        self._kernels.reset_if(extremes.sum() != 0, self._magnitudes)
-        self._has_compared = True
+        self._kernels.reset_if(extremes.sum() != -1, self._magnitudes)
+        return allreduce_bytes(extremes.nbytes, self.comm.size)
 
     def _average(self, bucket: Any, new: StepState, step: Step, finite: Any) -> tuple[int, Any]:
+        sent = self._compare_magnitudes()
         # The scales of the records carry NaN to all ranks.
         self.memory.fill_nan_unless(finite, bucket)
         # This rank's own shard enters the sum without encoding.
@@ -72,8 +72,12 @@ class EdenExchange(ShardedExchange):
         received = self._scatter(records).reshape(step.size, blocks, width)
         averages, gathered = self._gather(self._average_shard(bucket, received, new, step))
         self._kernels.decode(averages[:, : -self._flag_bytes], self._magnitudes, bucket)
-        self._rows.clear_unused(averages[:, -self._flag_bytes :], bucket)
-        return (len(records) - blocks) * width + gathered, self._is_finite(bucket)
+        # A residual may be flushed into a later gradient, so it must hold no noise in these rows.
+        parts = [(bucket, 0), (new.residual, 0), (new.server_residual, self._lo)]
+        present = [(x, start) for x, start in parts if x is not None]
+        self._rows.clear_unused(averages[:, -self._flag_bytes :], present)
+        sent += (len(records) - blocks) * width + gathered
+        return sent, self._is_finite(bucket)
 
     def _average_shard(self, bucket: Any, received: Any, new: StepState, step: Step) -> Any:
         """Average this rank's shard in place, and return its records for the second phase."""

@@ -4,7 +4,7 @@ Usage::
 
     model = torch.nn.parallel.DistributedDataParallel(model)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    model.register_comm_hook(*hvd.comm_hook("powersgd:rank=4", model=model, optimizer=optimizer))
+    model.register_comm_hook(*hvd.comm_hook("eden", model=model, optimizer=optimizer))
 
 During backward, DDP calls the hook with each full bucket, in the same order on all ranks, and waits
 for the results at the end. On the CPU a background thread reduces the bucket. On an accelerator the
@@ -111,7 +111,7 @@ def comm_hook(
         OptionError: If the compression is unknown, or does not converge with any optimizer, or if
             ``model`` or ``optimizer`` has the wrong type.
 
-    >>> state, hook = comm_hook(compression="powersgd:rank=4")
+    >>> state, hook = comm_hook(compression="eden")
     >>> # model.register_comm_hook(state, hook)
     """
     return CommHookState(compression, guard, model=model, optimizer=optimizer), reduce_bucket
@@ -227,7 +227,7 @@ class CommHookState:
         if self._policy.auto is not None:
             raise OptionError(
                 "compression='auto' measures steps of DistributedDataParallel; for a sharded model "
-                "name a scheme, such as 'fp16' or 'powersgd'"
+                "name a scheme, such as 'bf16' or 'eden'"
             )
 
     def _begin(

@@ -84,6 +84,24 @@ def test_devices_decode_alike_and_only_used_rows_get_noise(path, size):
         assert errors[0] == pytest.approx(errors[1], rel=0.2)
 
 
+@pytest.mark.parametrize("device", [None, CPU])
+def test_a_load_on_one_rank_and_a_flush_do_no_harm(device):
+    def main(comm):
+        exchange = make_exchange(comm, UNIT, make("eden"), device=device)
+        at_start = exchange.arrays()
+        outs = [sparse_rows(comm.rank, 0) for _ in range(4)]
+        for number, x in enumerate(outs):
+            if (comm.rank, number) == (0, 2):
+                exchange.load_arrays(at_start)
+            wire = np.dtype(np.float16) if number == 3 else None
+            exchange.run(torch.from_numpy(x) if device else x, number, wire=wire)
+        return outs
+
+    first, second = run_threads(2, main)
+    np.testing.assert_equal(first, second)
+    assert UNIT.segments[-1].of(first[3]).any(1).sum() == 6
+
+
 def test_small_columns_do_not_drown_in_the_noise_of_large_ones():
     unit = Unit.single("weight", (64, 64))
     sizes = np.tile(np.float32([1, 0.02]), unit.size // 2)

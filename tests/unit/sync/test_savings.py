@@ -64,7 +64,7 @@ def test_two_phases_of_a_tensor_codec_can_be_timed(name, size, resident):
 
 @pytest.mark.parametrize("size", [2, 4, 5, 8, 64, 512, 8192])
 def test_methods_that_hold_get_no_warning(size):
-    for name in ("bf16", "int8", "int4", "powersgd", "sparseloco", "plugin"):
+    for name in ("bf16", "int8", "eden", "int4", "powersgd", "sparseloco", "plugin"):
         assert low_ratio_warning(SCHEMES[name].compressor, size, resident=True) is None
 
 
@@ -72,8 +72,8 @@ def test_methods_that_hold_get_no_warning(size):
     ("compressor", "shape", "better"),
     [
         (make("terngrad").compressor, (1024, 1024), "compression='int8'"),
-        (make("threshold").compressor, (1024, 1024), "compression='int4'"),
-        (ChunkedTopK(density=0.125), (64, 128), "strategy='diloco' and compression='int4'"),
+        (make("threshold").compressor, (1024, 1024), "compression='int8'"),
+        (ChunkedTopK(density=0.125), (64, 128), "strategy='diloco' and compression='eden'"),
     ],
 )
 def test_the_warning_names_a_better_setting(compressor, shape, better):
