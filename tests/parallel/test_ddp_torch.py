@@ -118,7 +118,7 @@ def assert_nothing_is_lost(model, state, steps, without=None) -> None:
 @pytest.mark.promise("With float32 error feedback, nothing is lost")
 @pytest.mark.parametrize(
     ("mode", "compression"),
-    [*zip(["usual"] * 5, ["none", *SPECS], strict=True), *zip([*MODES][1:], SPECS, strict=False)],
+    [*zip(["usual"] * 6, ["none", *SPECS], strict=True), *zip([*MODES][1:], SPECS, strict=False)],
 )
 def test_nothing_is_lost_when_ddp_rebuilds_its_buckets(mode, compression, device):
     model, optimizer, state = make(compression, MODES[mode], device)
