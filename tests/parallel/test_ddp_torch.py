@@ -30,7 +30,7 @@ pytestmark = [
 ]
 
 STEPS = 5
-SPECS = ("int8:error_feedback=fp32", "onebit", "topk:ratio=0.05", "powersgd:rank=2", "eden")
+SPECS = ("int8:error_feedback=fp32", "onebit", "topk:ratio=0.05", "powersgd:rank=2")
 #: Options of DistributedDataParallel; small buckets, so that it rebuilds them after the first step.
 MODES = {
     "usual": {},
@@ -118,7 +118,7 @@ def assert_nothing_is_lost(model, state, steps, without=None) -> None:
 @pytest.mark.promise("With float32 error feedback, nothing is lost")
 @pytest.mark.parametrize(
     ("mode", "compression"),
-    [*zip(["usual"] * 6, ["none", *SPECS], strict=True), *zip([*MODES][1:], SPECS, strict=False)],
+    [*zip(["usual"] * 5, ["none", *SPECS], strict=True), *zip([*MODES][1:], SPECS, strict=False)],
 )
 def test_nothing_is_lost_when_ddp_rebuilds_its_buckets(mode, compression, device):
     model, optimizer, state = make(compression, MODES[mode], device)
@@ -167,7 +167,7 @@ def test_a_step_with_an_infinite_gradient_leaves_no_trace(device):
 
 
 @pytest.mark.parametrize("uses_ddp", [True, False])
-@pytest.mark.parametrize("compression", ["int4:error_feedback=int8", "dgc:ratio=0.05"])
+@pytest.mark.parametrize("compression", ["int4:error_feedback=int8", "dgc:ratio=0.05", "eden"])
 def test_residuals_follow_the_loss_scale(compression, uses_ddp, device):
     """Scales are powers of two, so a run ends as one with a constant scale does."""
 
