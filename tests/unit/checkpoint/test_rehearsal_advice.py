@@ -55,7 +55,8 @@ def train(folder):
 first = train("first")
 """
 SECOND_STAGE = "teacher = copy.deepcopy(model)\ntrain('second')\n"
-WORKERS = {"num_workers=0": "num_workers=1"}
+# The script has no main guard, which the default start method of Python 3.14 would need.
+WORKERS = {"num_workers=0": "num_workers=1, multiprocessing_context='fork'"}
 DATA = "torch.randn(64, 4, generator=torch.Generator().manual_seed(0))"
 ON_ONE_DEVICE = {'devices=2, strategy="ddp"': "logger=False, enable_checkpointing=False"}
 TRAINERS = {
