@@ -69,9 +69,7 @@ def list_command(as_json: bool, sizes: tuple[int, ...] = SIZES) -> None:
         cells = ["" if ratio is None else f"{ratio:.1f}" for ratio in ratios]
         table.add_row(facts["name"], facts["class"], *cells, options, facts["summary"])
     out.print(table)
-    out.print(
-        "\nrecommended: bf16, then int8, then eden with SGD or Adam; take the first that suffices"
-    )
+    out.print("\nrecommended: bf16, then int8, then eden with Adam; take the first that suffices")
     out.print("the others are for research, and most of them cost more loss")
     out.print(f"\ncompression ratios, for matrices of {SHAPE[0]} x {SHAPE[1]}:")
     out.print(f"  ratio           of one rank's encoding, in a job of {RANKS} ranks")

@@ -114,11 +114,11 @@ def default_candidates(family: Family) -> tuple[str, ...]:
 def _keeps_loss(family: Family, name: str) -> bool:
     """Return whether a compressor is expected to come close to the loss of an uncompressed run.
 
-    ``int4`` and ``eden`` were measured with SGD and AdamW. Muon and the sign optimizers amplify
-    small components of the gradient, where the error is relatively largest, and an unknown
-    optimizer may do so too.
+    ``int4`` and ``eden`` have held with AdamW. With SGD, ``eden`` cost loss in some runs. Muon and
+    the sign optimizers amplify small components of the gradient, where the error is relatively
+    largest, and an unknown optimizer may do so too.
     """
-    return name in _PRECISE or (family in ("sgd", "adaptive") and name in ("int4", "eden"))
+    return name in _PRECISE or (family == "adaptive" and name in ("int4", "eden"))
 
 
 def _examine(optimizer: OptimizerTraits, policy: Policy) -> tuple[list[str], list[str]]:
@@ -213,19 +213,19 @@ def optimizer_warning(optimizer: OptimizerTraits, scheme: Scheme) -> str | None:
         return (
             f"compression={scheme.name!r} with ratio={ratio:g} delays most of the gradient by many "
             f"steps, so {optimizer.name} with momentum can diverge at its usual learning rate. "
-            "Lower the momentum or the rate, add a warm-up such as warmup=100, or use 'eden'"
+            "Lower the momentum or the rate, add a warm-up such as warmup=100, or use 'int8'"
         )
     if optimizer.family == "sgd" and scheme.compressor == SignSgd():
         return (
             f"compression='signsgd' replaces every entry of the gradient with +1 or -1, so "
             f"{optimizer.name} diverges at its usual learning rate. Give the typical size of an "
-            "entry, as in 'signsgd:scale=0.003', lower the rate by that factor, or use 'eden'"
+            "entry, as in 'signsgd:scale=0.003', lower the rate by that factor, or use 'int8'"
         )
     if scheme.name == "eden" and not _keeps_loss(optimizer.family, "eden"):
         return (
-            "compression='eden' adds noise that SGD and Adam average out. Optimizers that amplify "
-            "the small components of a gradient, such as Muon, can end at a higher loss, so use "
-            f"'int8' unless you have compared the losses with {optimizer.name}"
+            "compression='eden' adds noise that costs about 1% of the loss with Adam, but can cost "
+            "more with SGD, Muon and other optimizers. Use 'int8' unless you have compared the "
+            f"losses with {optimizer.name}"
         )
     if optimizer.family not in ("adaptive", "sign") or optimizer.shared_momentum:
         return None

@@ -23,7 +23,7 @@ TYPICAL = (Unit(tuple(Segment(f"matrix{i}", SHAPE, i << 20) for i in range(6)), 
 #: The world size for nominal ratios, since some encodings widen with the number of ranks.
 RANKS = 4
 #: The compressors that a warning may recommend, from the least lossy, with their conditions.
-ALTERNATIVES = {"bf16": "", "int8": "", "eden": " with SGD or Adam"}
+ALTERNATIVES = {"bf16": "", "int8": "", "eden": " with Adam"}
 
 _warned: set[tuple[str, int]] = set()
 

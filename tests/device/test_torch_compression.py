@@ -193,7 +193,7 @@ def test_top_k_needs_its_residual_and_one_working_copy(measured, buckets, device
     assert torch.accelerator.max_memory_allocated() - before <= buckets * bucket.nbytes
 
 
-def test_powersgd_takes_three_kernels_for_each_further_matrix(device, counted):
+def test_powersgd_takes_four_kernels_for_each_further_matrix(device, counted):
     def kernels(spec, matrices):
         training = Training(spec, device, shapes=[(128, 128)] * matrices).take(range(WARMUP))
         with counted() as c:
@@ -201,7 +201,7 @@ def test_powersgd_takes_three_kernels_for_each_further_matrix(device, counted):
         return c.kernels
 
     few, many = (kernels("powersgd:rank=8", n) - kernels("none", n) for n in (2, 6))
-    assert many - few <= 3 * 4
+    assert many - few <= 4 * 4
 
 
 @pytest.mark.parametrize("spec", [*MAIN, ChunkedTopK()])

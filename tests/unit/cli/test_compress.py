@@ -149,8 +149,8 @@ def test_the_marked_one_is_the_best(bandwidth: str) -> None:
 
 
 def test_ratios_are_those_of_the_bytes() -> None:
-    found = rows("--optimizer", "sgd")
-    assert tuple(found) == tuple(rows("--optimizer", "sgd", ranks=4)) == Auto().candidates
+    found = rows()
+    assert tuple(found) == (*rows("--optimizer", "sgd"), "eden") == Auto().candidates
     ratios = {name: found["none"]["sent"] / row["sent"] for name, row in found.items()}
     assert ratios["none"] == 1
     assert ratios["bf16"] == pytest.approx(2, rel=1e-3)  # padded

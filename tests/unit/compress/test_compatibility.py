@@ -180,7 +180,7 @@ def test_error_feedback_with_an_optimizer_that_takes_signs_is_a_warning(spec):
 @pytest.mark.parametrize(
     ("optimizer", "candidates"),
     [
-        (MOMENTUM, Auto().candidates),
+        (MOMENTUM, ("none", "bf16", "int8")),
         (ADAM, ("none", "bf16", "int8", "eden")),
         (LION, ("none", "bf16", "int8")),
         (OptimizerTraits("Muon", "other", momentum=0.95), ("none", "bf16", "int8")),

@@ -151,7 +151,7 @@ def test_the_operators_depend_on_neither_tensors_nor_ranks():
     assert max(counts) < 300
 
 
-@pytest.mark.parametrize(("name", "holds"), [("SGD", True), ("AdamW", True), ("Muon", False)])
+@pytest.mark.parametrize(("name", "holds"), [("SGD", False), ("AdamW", True), ("Muon", False)])
 def test_it_is_offered_only_where_it_has_held(name, holds):
     optimizer = OptimizerTraits(name, family_of([name]))
     _, warnings = check_optimizer(optimizer, policy_of("eden"))
