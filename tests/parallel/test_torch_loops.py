@@ -1,6 +1,5 @@
 """Training loops with several backward passes before a step, against one process and DDP."""
 
-import gc
 import random
 import re
 from functools import partial
@@ -310,9 +309,6 @@ def test_each_pass_leaves_the_gradients_of_ddp(sparse, tmp_path):
         for p, expected in zip(ours.parameters(), ddp.parameters(), strict=True):
             torch.testing.assert_close(p.grad.to_dense(), expected.grad.to_dense())
     if creates_group:
-        # If DDP's reducer frees the group, it joins Gloo's threads while it holds the GIL.
-        del ddp, net
-        gc.collect()
         dist.destroy_process_group()
 
 
