@@ -113,7 +113,7 @@ def test_a_compressed_cpu_bucket_has_no_loop_over_the_ranks(spec, per_node, monk
         with measured(lines=True) as used:
             compression.run(0, x)
         assert np.isfinite(x).all()
-    checksums = 1 if spec == "eden" else 0
+        checksums = 1 if spec == "eden" else 0
         assert comm.calls.total() <= (2 if per_node == 1 else 4) + checksums
         lines.append(used.lines)
     assert max(lines) <= min(lines) + 150
