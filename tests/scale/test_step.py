@@ -103,10 +103,10 @@ def test_a_compressed_cpu_bucket_has_no_loop_over_the_ranks(spec, per_node, monk
     lines = []
     for size in SIZES:
         comm = FlatMirror(size - 1, size, per_node)
-        with monkeypatch.context() as patch:
-            if size <= BATCHED_RANKS:  # The loop, which a mirror cannot serve, is the default here.
-                patch.setattr("hpc_dl.sync.exchange.two_phase.BATCHED_RANKS", 1)
-            compression = BucketCompression(comm, layout, [make(spec)])
+        # The loop, which a mirror cannot serve, is the default for the smallest size.
+        limit = 1 if size <= BATCHED_RANKS else BATCHED_RANKS
+        monkeypatch.setattr("hpc_dl.sync.exchange.two_phase.BATCHED_RANKS", limit)
+        compression = BucketCompression(comm, layout, [make(spec)])
         x = np.random.default_rng(0).standard_normal(1 << 16, np.float32)
         compression.run(0, x.copy())  # Load the kernels.
         comm.reset()
