@@ -51,7 +51,7 @@ On GPUs, rule out nondeterministic kernels: rehearse with CUDA_VISIBLE_DEVICES= 
 _THREADS = """\
 GPU kernels and TensorFlow's threads may change the rounding. To rule that out, rehearse with:
     CUDA_VISIBLE_DEVICES= TF_NUM_INTEROP_THREADS=1
-A shorter last batch is traced anew and may round differently too, so drop it."""
+A shorter last batch causes retracing and may round differently too, so drop it."""
 _SAME_DIRECTORY = "Pass the CheckpointCallback in every start, and call the same fits in order."
 
 ADVICE = {

@@ -7,6 +7,7 @@ from torch import Tensor
 from torch.nn.functional import pad
 
 from hpc_dl.compress.device.eden import DeviceEden, DeviceUsedRows
+from hpc_dl.compress.eden import record_bytes
 from hpc_dl.sync.exchange.device_memory import DeviceMemory, ResidentMemory
 from hpc_dl.sync.exchange.eden import EdenExchange
 from hpc_dl.sync.exchange.resident import ResidentShardedExchange, Tensors, all_finite
@@ -36,16 +37,17 @@ class ResidentEdenExchange(DeviceEdenExchange, ResidentShardedExchange):
 
     def __init__(self, *args: Any):
         super().__init__(*args)
+        width = record_bytes(self._codec.bits) + self._flag_bytes
+        self._counts: list[int] = (self._blocks * width).tolist()
+        self._received_counts = [self._counts[self.comm.rank]] * self.comm.size
         # The all-gather pads every shard to the longest; these of its records are not padding.
         self._longest = int(self._blocks.max())
         is_record = np.arange(self._longest) < self._blocks[:, None]
         self._records = self.memory.from_host(np.flatnonzero(is_record))
 
     def _scatter(self, records: Tensor) -> Tensor:
-        counts = (self._blocks * records.shape[1]).tolist()
-        own = counts[self.comm.rank]
-        received = records.new_empty(self.comm.size * own)
-        self.comm.alltoall_into(received, records.view(-1), [own] * self.comm.size, counts)
+        received = records.new_empty(self.comm.size * self._counts[self.comm.rank])
+        self.comm.alltoall_into(received, records.view(-1), self._received_counts, self._counts)
         return received
 
     def _gather(self, records: Tensor) -> tuple[Tensor, int]:

@@ -130,7 +130,7 @@ class EdenExchange(ShardedExchange):
         return out
 
     def _key(self, step: Step, phase: str) -> int:
-        # Not the unit's label: Keras numbers unnamed layers anew in each model of a process.
+        # The unit's label is left out, because Keras renumbers unnamed layers in each new model.
         return key_of(step.seed, step.number, step.rank, phase)
 
     def _arrays(self) -> dict[str, Array]:

@@ -468,7 +468,9 @@ def test_the_work_of_each_compressor_is_measured(spec: str, device: torch.device
     """In the exchange, where gradients lie: its collectives are those of a real one."""
     work = measure_work(make(spec), 3, 1 << 14, device)
     assert work.seconds > 0
-    assert 0.85 < sum(call.nbytes for call in work.calls) < 1.1
+    # eden's first phase is smaller than its payload, which is the mean of both phases.
+    least = 0.85 if spec == "eden" else 0.9
+    assert least < sum(call.nbytes for call in work.calls) < 1.1
     names = [call.name for call in work.calls if call.nbytes > 0.01]
     kind = make(spec).compressor.reduction.value
     expected = {
