@@ -2,7 +2,8 @@
 
 ``former_names.json`` maps each released module that has moved or lost names to the modules that
 define them now. An entry is ``name``, ``name=new_name``, or ``*`` for all other names. The table
-also lists former packages, and the modules from which Horovod scripts import names.
+also lists former packages, and the modules from which Horovod scripts import names. A module that
+has moved as a whole maps to just its new path.
 """
 
 import functools
@@ -68,15 +69,29 @@ class FormerNames:
         """Return the spec of a module in the table, or None for any other module."""
         if not name.startswith(PACKAGE) or name.removeprefix(PACKAGE) not in _table():
             return None
+        loader: Any
+        if isinstance(_table()[name.removeprefix(PACKAGE)], str):
+            loader = _MovedModuleLoader()
+            return ModuleSpec(name, loader)
         spec = PathFinder.find_spec(name, path, target)
         # An updated checkout may keep a removed package's directory, for its __pycache__.
         if spec is None or spec.origin is None:
             # The module may have been a package, and Python finds submodules only in packages.
-            loader: Any = _RemovedModuleLoader()
+            loader = _RemovedModuleLoader()
             return ModuleSpec(name, loader, is_package=True)
         if type(spec.loader) is SourceFileLoader:
             spec.loader = _ChangedModuleLoader(name, spec.loader.path)
         return spec
+
+
+class _MovedModuleLoader:
+    def create_module(self, spec: ModuleSpec) -> None:
+        """Use the default module creation."""
+
+    def exec_module(self, module: ModuleType) -> None:
+        # Both paths give the same object, so setting an attribute by the former path has an effect.
+        current = _table()[module.__name__.removeprefix(PACKAGE)]
+        sys.modules[module.__name__] = importlib.import_module(PACKAGE + current)
 
 
 class _RemovedModuleLoader:
@@ -143,6 +158,6 @@ def _forward_former_names(module: ModuleType) -> None:
 
 
 @functools.cache
-def _table() -> dict[str, dict[str, str]]:
-    table: dict[str, dict[str, str]] = json.loads(Path(__file__).with_suffix(".json").read_text())
+def _table() -> dict[str, Any]:
+    table: dict[str, Any] = json.loads(Path(__file__).with_suffix(".json").read_text())
     return table

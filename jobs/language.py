@@ -16,7 +16,7 @@ import click
 from click.core import ParameterSource
 
 from hpc_dl import world
-from hpc_dl.checkpoint.model_metadata import MODEL
+from hpc_dl.checkpoint.state.model_metadata import MODEL
 from hpc_dl.cli.data_pack import conversation_options
 from hpc_dl.core.step_clock import set_flops
 from hpc_dl.data import Tokenizer

@@ -21,32 +21,32 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, NoReturn, Self, SupportsFloat, TypeVar
 
-from hpc_dl.checkpoint.accumulation import Accumulation
-from hpc_dl.checkpoint.coordination import all_maxima, job_group
-from hpc_dl.checkpoint.directory import CheckpointDirectory
-from hpc_dl.checkpoint.divergence import (
+from hpc_dl.checkpoint.divergence.detection import (
     MAX_ROLLBACKS,
     SPIKE_FACTOR,
     DivergenceMonitor,
     DivergencePolicy,
 )
-from hpc_dl.checkpoint.membership import ElasticRanks, FixedRanks, FollowsMembers
-from hpc_dl.checkpoint.model_metadata import describe_models, describe_parameters
-from hpc_dl.checkpoint.omissions import OmissionChecks
-from hpc_dl.checkpoint.on_divergence import DivergenceHandler
-from hpc_dl.checkpoint.ownership import own_directory
+from hpc_dl.checkpoint.divergence.on_divergence import DivergenceHandler
+from hpc_dl.checkpoint.divergence.rollback import RollbackLog, RolledBack
+from hpc_dl.checkpoint.divergence.unsaved_state import UnsavedHistory
+from hpc_dl.checkpoint.ranks.coordination import all_maxima, job_group
+from hpc_dl.checkpoint.ranks.membership import ElasticRanks, FixedRanks, FollowsMembers
+from hpc_dl.checkpoint.ranks.state_transfer import send_state
 from hpc_dl.checkpoint.rehearsal import current_rehearsal
-from hpc_dl.checkpoint.rollback import RollbackLog, RolledBack
-from hpc_dl.checkpoint.save import Retention
-from hpc_dl.checkpoint.save_scheduler import NODE_FAILURE_SECONDS, Interval, RankStatus
-from hpc_dl.checkpoint.save_session import SaveSession
-from hpc_dl.checkpoint.shutdown import Shutdown
-from hpc_dl.checkpoint.state_loader import StateLoader
-from hpc_dl.checkpoint.state_transfer import send_state
-from hpc_dl.checkpoint.status_exchange import StatusExchange
-from hpc_dl.checkpoint.stop import Reason
-from hpc_dl.checkpoint.tracked import TrackedObjects
-from hpc_dl.checkpoint.unsaved_state import UnsavedHistory
+from hpc_dl.checkpoint.restoring.state_loader import StateLoader
+from hpc_dl.checkpoint.saving.save import Retention
+from hpc_dl.checkpoint.saving.save_session import SaveSession
+from hpc_dl.checkpoint.saving.shutdown import Shutdown
+from hpc_dl.checkpoint.scheduling.save_scheduler import NODE_FAILURE_SECONDS, Interval, RankStatus
+from hpc_dl.checkpoint.scheduling.status_exchange import StatusExchange
+from hpc_dl.checkpoint.scheduling.stop import Reason
+from hpc_dl.checkpoint.script_checks.accumulation import Accumulation
+from hpc_dl.checkpoint.script_checks.omissions import OmissionChecks
+from hpc_dl.checkpoint.state.model_metadata import describe_models, describe_parameters
+from hpc_dl.checkpoint.state.tracked import TrackedObjects
+from hpc_dl.checkpoint.storage.directory import CheckpointDirectory
+from hpc_dl.checkpoint.storage.ownership import own_directory
 from hpc_dl.core.arrays.gpus import refuse_capture
 from hpc_dl.core.step_clock import clock
 from hpc_dl.core.sweep_task import current_task

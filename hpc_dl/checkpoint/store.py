@@ -34,7 +34,7 @@ from hpc_dl.checkpoint.format.manifest import Manifest
 from hpc_dl.checkpoint.format.reader import CheckpointFiles, read_states
 from hpc_dl.checkpoint.format.shards import read_shards
 from hpc_dl.checkpoint.format.tree import Flat
-from hpc_dl.checkpoint.lock import RESERVE, RESERVE_BYTES, Lock
+from hpc_dl.checkpoint.storage.lock import RESERVE, RESERVE_BYTES, Lock
 from hpc_dl.core.retries import retry, without_waiting
 from hpc_dl.errors import CheckpointError
 

@@ -22,8 +22,9 @@ from hpc_dl.checkpoint.export.weights import (
 )
 from hpc_dl.checkpoint.format.reader import CheckpointFiles
 from hpc_dl.checkpoint.format.tensors import type_name, write_tensors
-from hpc_dl.checkpoint.lock import Lock
-from hpc_dl.checkpoint.model_metadata import (
+from hpc_dl.checkpoint.node_local.nodes import node_folder
+from hpc_dl.checkpoint.node_local.redundancy import LAYOUT_KEY
+from hpc_dl.checkpoint.state.model_metadata import (
     MODEL,
     MODELS_KEY,
     PARAMETERS_KEY,
@@ -31,10 +32,9 @@ from hpc_dl.checkpoint.model_metadata import (
     ModelDescription,
     model_metadata,
 )
-from hpc_dl.checkpoint.node_local.nodes import node_folder
-from hpc_dl.checkpoint.node_local.redundancy import LAYOUT_KEY
+from hpc_dl.checkpoint.state.workers import unstack
+from hpc_dl.checkpoint.storage.lock import Lock
 from hpc_dl.checkpoint.store import MANIFEST, Contents, Entry, Store
-from hpc_dl.checkpoint.workers import unstack
 from hpc_dl.cli.options import parse_size
 from hpc_dl.cli.output import console
 from hpc_dl.core.hub import CONFIG, model_folder, tokenizer_files

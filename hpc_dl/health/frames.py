@@ -12,7 +12,7 @@ _COMMUNICATION = (
     *("/torch/distributed/distributed_c10d.py", "/torch/distributed/rendezvous.py", "/horovod/"),
     "/torch/distributed/utils.py",  # DDP's constructor connects NCCL from here.
     *(f"{_PACKAGE}comm/", f"{_PACKAGE}torch/backend/", f"{_PACKAGE}strategies/messages.py"),
-    *(f"{_PACKAGE}strategies/server/", f"{_PACKAGE}checkpoint/coordination.py"),
+    *(f"{_PACKAGE}strategies/server/", f"{_PACKAGE}checkpoint/ranks/coordination.py"),
 )
 
 

@@ -8,7 +8,7 @@ import keras
 from hpc_dl.checkpoint.format.tree import Flat, flatten, unflatten
 from hpc_dl.checkpoint.parts import Part, part_of
 from hpc_dl.checkpoint.parts.base import replicated_objects, state_for_new_rank
-from hpc_dl.checkpoint.snapshot import HostBuffer
+from hpc_dl.checkpoint.saving.snapshot import HostBuffer
 from hpc_dl.errors import OptionError
 from hpc_dl.keras.callbacks.broadcast import is_built
 from hpc_dl.keras.callbacks.coordination import ModelCallback

@@ -38,7 +38,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 from hpc_dl.checkpoint.format import files as checkpoint_files
-from hpc_dl.checkpoint.save import RankShare
+from hpc_dl.checkpoint.saving.save import RankShare
 from hpc_dl.comm.tcp.member import Member
 from hpc_dl.core import files
 from hpc_dl.core.launcher_env import ELASTIC, EXPECTED_SIZE, RANK, ROSTER

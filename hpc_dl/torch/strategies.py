@@ -18,7 +18,7 @@ import torch
 from torch.nn.modules.batchnorm import _NormBase
 from torch.utils.hooks import RemovableHandle
 
-from hpc_dl.checkpoint.snapshot import device_digests
+from hpc_dl.checkpoint.saving.snapshot import device_digests
 from hpc_dl.comm import Communicator
 from hpc_dl.comm.base import BaseCommunicator, warn_once
 from hpc_dl.comm.protocol import Array, stays_alone

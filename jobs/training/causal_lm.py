@@ -15,13 +15,13 @@ from torch import Tensor, nn
 import hpc_dl.torch as hvd
 from hpc_dl import world
 from hpc_dl.checkpoint import Store
-from hpc_dl.checkpoint.coordination import Ranks, RanksOverMessages
 from hpc_dl.checkpoint.export.pretrained import ADAPTER_CONFIG
 from hpc_dl.checkpoint.export.source import SourceWeights
 from hpc_dl.checkpoint.export.tokenizer import SUPPORT_PATTERNS, copy_tokenizer
 from hpc_dl.checkpoint.export.weights import INDEX, WEIGHTS
 from hpc_dl.checkpoint.format.files import disk_error, make_folder, write_durably
-from hpc_dl.checkpoint.model_metadata import MODEL, MODELS_KEY, FrozenBase
+from hpc_dl.checkpoint.ranks.coordination import Ranks, RanksOverMessages
+from hpc_dl.checkpoint.state.model_metadata import MODEL, MODELS_KEY, FrozenBase
 from hpc_dl.core.hub import (
     CONFIG,
     DESCRIPTION_PATTERNS,

@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Mapping
 from typing import Any
 
-from hpc_dl.checkpoint.coordination import all_maxima
+from hpc_dl.checkpoint.ranks.coordination import all_maxima
 from hpc_dl.core.averages import median
 from hpc_dl.observe.divergence import Divergence
 from hpc_dl.world import Group

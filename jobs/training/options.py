@@ -11,7 +11,7 @@ from typing import Any, NamedTuple, Self
 
 import click
 
-from hpc_dl.checkpoint.divergence import ACTIONS
+from hpc_dl.checkpoint.divergence.detection import ACTIONS
 from hpc_dl.checkpoint.node_local.redundancy import parse_scheme
 from hpc_dl.comm.abort import end_job
 from hpc_dl.compress import policy_of

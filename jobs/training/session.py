@@ -11,12 +11,16 @@ from typing import Any, NamedTuple, TypeVar
 
 from hpc_dl import world
 from hpc_dl.checkpoint import Checkpointer, CheckpointError, Store
-from hpc_dl.checkpoint.coordination import job_group
-from hpc_dl.checkpoint.divergence import DivergenceMonitor, DivergencePolicy, diverged_error
+from hpc_dl.checkpoint.divergence.detection import (
+    DivergenceMonitor,
+    DivergencePolicy,
+    diverged_error,
+)
 from hpc_dl.checkpoint.format.files import remove_file
-from hpc_dl.checkpoint.lock import Lock
-from hpc_dl.checkpoint.model_metadata import write_classes
-from hpc_dl.checkpoint.tracked import TrackedObjects
+from hpc_dl.checkpoint.ranks.coordination import job_group
+from hpc_dl.checkpoint.state.model_metadata import write_classes
+from hpc_dl.checkpoint.state.tracked import TrackedObjects
+from hpc_dl.checkpoint.storage.lock import Lock
 from hpc_dl.comm.protocol import FaultTolerant
 from hpc_dl.core import run_identity
 from hpc_dl.core.launcher_env import scheduled_job

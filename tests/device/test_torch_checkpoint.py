@@ -8,9 +8,9 @@ from saved_state import saved
 
 import hpc_dl.torch as hvd
 from hpc_dl.checkpoint import Checkpointer, CheckpointError
-from hpc_dl.checkpoint import snapshot as device_state
 from hpc_dl.checkpoint.parts import generators
-from hpc_dl.checkpoint.snapshot import PinnedBuffer, device_digests
+from hpc_dl.checkpoint.saving import snapshot as device_state
+from hpc_dl.checkpoint.saving.snapshot import PinnedBuffer, device_digests
 
 pytestmark = [
     pytest.mark.system,

@@ -8,8 +8,8 @@ from torch import nn
 
 import hpc_dl.torch as hvd
 from hpc_dl.checkpoint import Checkpointer
-from hpc_dl.checkpoint.divergence import Reading
-from hpc_dl.checkpoint.local_gradients import LocalGradients
+from hpc_dl.checkpoint.divergence.detection import Reading
+from hpc_dl.checkpoint.divergence.local_gradients import LocalGradients
 
 pytestmark = [
     pytest.mark.system,
@@ -137,8 +137,8 @@ def test_the_norm_from_the_buckets_is_that_of_the_local_gradients(options, devic
 
 
 def test_hooks_take_over_if_reading_the_buckets_exceeds_the_budget(device, monkeypatch):
-    monkeypatch.setattr("hpc_dl.checkpoint.local_gradients._DEVICE_BANDWIDTH", 1.0)
-    monkeypatch.setattr("hpc_dl.checkpoint.local_gradients._PERIOD", 2)
+    monkeypatch.setattr("hpc_dl.checkpoint.divergence.local_gradients._DEVICE_BANDWIDTH", 1.0)
+    monkeypatch.setattr("hpc_dl.checkpoint.divergence.local_gradients._PERIOD", 2)
     (model, optimizer), x = make(device), torch.ones(4, 8, device=device)
     gradients, hooked = LocalGradients(has_budget=True, clock=float), []
     for _ in range(5):

@@ -7,11 +7,11 @@ from same_training import assert_same_training, runs_repeat
 
 import hpc_dl.keras as hvd
 from hpc_dl.checkpoint import Checkpointer
-from hpc_dl.checkpoint.coordination import RanksOverMessages
 from hpc_dl.checkpoint.parts.on_keras import part_of
-from hpc_dl.checkpoint.restore import restore
+from hpc_dl.checkpoint.ranks.coordination import RanksOverMessages
+from hpc_dl.checkpoint.restoring.restore import restore
+from hpc_dl.checkpoint.state.tracked import TrackedObjects
 from hpc_dl.checkpoint.store import Store
-from hpc_dl.checkpoint.tracked import TrackedObjects
 from hpc_dl.sync.zero import partition as division
 
 pytestmark = [
@@ -166,7 +166,7 @@ def test_large_jobs_average_residuals_while_reading_with_the_same_result(
     tracked.add({"model": net})
 
     def load(few_ranks):
-        monkeypatch.setattr("hpc_dl.checkpoint.restore.FEW_RANKS", few_ranks)
+        monkeypatch.setattr("hpc_dl.checkpoint.restoring.restore.FEW_RANKS", few_ranks)
         found = restore(Store(folder), RanksOverMessages(None), needs=tracked.needs)
         tracked.load(found.states, 0, 1, rank_states=found.rank_states)
         return found.rank_states, net.optimizer.rank_state()

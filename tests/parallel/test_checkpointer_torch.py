@@ -112,7 +112,7 @@ def test_sharded_models_and_plain_ones_read_each_others_checkpoints(folder, monk
         read(file, name, first, array)
 
     if large and hvd.size() > 1:
-        monkeypatch.setattr("hpc_dl.checkpoint.restore.FEW_RANKS", 1)
+        monkeypatch.setattr("hpc_dl.checkpoint.restoring.restore.FEW_RANKS", 1)
         monkeypatch.setattr(TensorFile, "read_elements", only_prefetched)
     store = dist.FileStore(str(folder / "store"), hvd.size())
     dist.init_process_group("gloo", store=store, rank=hvd.rank(), world_size=hvd.size())

@@ -9,8 +9,10 @@ import torch.distributed as dist
 from torch import nn
 
 import hpc_dl.torch as hvd
-from hpc_dl.checkpoint import Checkpointer, Interrupted, rollback, save_scheduler
-from hpc_dl.checkpoint.stop import SIGNALS
+from hpc_dl.checkpoint import Checkpointer, Interrupted
+from hpc_dl.checkpoint.divergence import rollback
+from hpc_dl.checkpoint.scheduling import save_scheduler
+from hpc_dl.checkpoint.scheduling.stop import SIGNALS
 from hpc_dl.errors import TrainingDivergedError
 
 pytestmark = [

@@ -11,12 +11,12 @@ from types import SimpleNamespace
 import numpy as np
 
 from hpc_dl.arrays import TensorShard
-from hpc_dl.checkpoint.coordination import RanksOverMessages, _encoded
 from hpc_dl.checkpoint.format.manifest import Manifest
 from hpc_dl.checkpoint.format.reader import CheckpointFiles
 from hpc_dl.checkpoint.format.tree import flatten
-from hpc_dl.checkpoint.planner import Planner
-from hpc_dl.checkpoint.save import Destination, Retention
+from hpc_dl.checkpoint.ranks.coordination import RanksOverMessages, _encoded
+from hpc_dl.checkpoint.saving.planner import Planner
+from hpc_dl.checkpoint.saving.save import Destination, Retention
 from hpc_dl.checkpoint.store import MANIFEST, Store
 from scale.harness import PER_NODE, measured
 

@@ -9,21 +9,23 @@ import numpy as np
 import pytest
 
 from hpc_dl.arrays import TensorShard, host_view
-from hpc_dl.checkpoint import Checkpointer, coordination, planner, save
-from hpc_dl.checkpoint.collective_read import Needs
-from hpc_dl.checkpoint.coordination import RanksOverCollectives, RanksOverMessages, ranks_of
-from hpc_dl.checkpoint.divergence import DivergenceMonitor
+from hpc_dl.checkpoint import Checkpointer
+from hpc_dl.checkpoint.divergence.detection import DivergenceMonitor
 from hpc_dl.checkpoint.format.manifest import Manifest
 from hpc_dl.checkpoint.format.reader import CheckpointFiles, matching_boxes, restored
 from hpc_dl.checkpoint.format.tensors import TensorFile
 from hpc_dl.checkpoint.format.tree import GENERATORS, OF_RANK, flatten, unflatten
 from hpc_dl.checkpoint.node_local.nodes import open_level
 from hpc_dl.checkpoint.parts.generators import PythonGenerator, state_for_rank
-from hpc_dl.checkpoint.restore import restore
-from hpc_dl.checkpoint.save import Destination, Retention
-from hpc_dl.checkpoint.save_scheduler import MeasuredTimes, RankStatus
+from hpc_dl.checkpoint.ranks import coordination
+from hpc_dl.checkpoint.ranks.coordination import RanksOverCollectives, RanksOverMessages, ranks_of
+from hpc_dl.checkpoint.restoring.collective_read import Needs
+from hpc_dl.checkpoint.restoring.restore import restore
+from hpc_dl.checkpoint.saving import planner, save
+from hpc_dl.checkpoint.saving.save import Destination, Retention
+from hpc_dl.checkpoint.scheduling.save_scheduler import MeasuredTimes, RankStatus
+from hpc_dl.checkpoint.state.tracked import TrackedObjects
 from hpc_dl.checkpoint.store import MANIFEST, Store
-from hpc_dl.checkpoint.tracked import TrackedObjects
 from hpc_dl.comm import Op, run_threads
 from hpc_dl.errors import CheckpointError
 from hpc_dl.observe.divergence import Divergence
@@ -416,7 +418,7 @@ def test_a_torch_job_reads_only_what_it_has_prefetched(tmp_path, monkeypatch, sh
             assert array.dtype == np.uint8, f"{name} was not prefetched"
         read(file, name, first, array)
 
-    monkeypatch.setattr("hpc_dl.checkpoint.restore.FEW_RANKS", 1)
+    monkeypatch.setattr("hpc_dl.checkpoint.restoring.restore.FEW_RANKS", 1)
     expected = run_threads(3, main)[0]
     monkeypatch.setattr(TensorFile, "read_elements", count)
     torch.testing.assert_close(run_threads(2, lambda comm: main(comm, shard))[1], expected)

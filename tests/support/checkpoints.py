@@ -12,12 +12,12 @@ from typing import Any
 import numpy as np
 
 from hpc_dl.arrays import TensorShard
-from hpc_dl.checkpoint.coordination import Ranks
 from hpc_dl.checkpoint.format.manifest import facts
-from hpc_dl.checkpoint.lock import Lock
-from hpc_dl.checkpoint.save import Destination, Retention
+from hpc_dl.checkpoint.ranks.coordination import Ranks
+from hpc_dl.checkpoint.saving.save import Destination, Retention
+from hpc_dl.checkpoint.saving.writer import Writer
+from hpc_dl.checkpoint.storage.lock import Lock
 from hpc_dl.checkpoint.store import Store
-from hpc_dl.checkpoint.writer import Writer
 from hpc_dl.errors import CheckpointError
 
 #: With one checkpoint that stays, nothing but the new one is there once it has counted.

@@ -9,7 +9,7 @@ from unittest import mock
 
 from click.testing import CliRunner
 
-from hpc_dl.checkpoint import stages
+from hpc_dl.checkpoint.script_checks import stages
 from hpc_dl.cli import rehearse as cli
 from hpc_dl.core import omissions
 from hpc_dl.errors import HpcDlError, Interrupted
@@ -46,7 +46,9 @@ def _start_here(request, *_):
 def prepare(folder, monkeypatch):
     monkeypatch.chdir(folder)
     monkeypatch.setattr(cli, "launch_with_restarts", _start_here)
-    monkeypatch.setattr("hpc_dl.checkpoint.stop.SIGNALS", ())  # A stop leaves their handlers.
+    monkeypatch.setattr(
+        "hpc_dl.checkpoint.scheduling.stop.SIGNALS", ()
+    )  # A stop leaves their handlers.
 
 
 def rehearse_here(script, words=""):

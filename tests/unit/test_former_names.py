@@ -61,6 +61,14 @@ def test_a_former_name_is_the_thing_itself() -> None:
         from hpc_dl.comm.tcp.door import Window  # noqa: F401
 
 
+def test_a_moved_module_is_the_module_itself() -> None:
+    from hpc_dl.checkpoint import lock as former
+    from hpc_dl.checkpoint.storage import lock
+
+    assert former is lock
+    assert former.BEAT == lock.HEARTBEAT
+
+
 def test_a_module_that_was_a_package_still_has_modules() -> None:
     from hpc_dl.strategies import gossip
     from hpc_dl.strategies.gossip import adpsgd

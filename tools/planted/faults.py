@@ -55,7 +55,7 @@ TRAINING_FAULTS = (
     ),
     Fault(
         "stale state after a resize",
-        "hpc_dl/checkpoint/differences.py",
+        "hpc_dl/checkpoint/restoring/differences.py",
         "    if by_object:\n",
         "    if False:\n",
         "unit/checkpoint/test_divided.py",
@@ -80,7 +80,7 @@ RUN_LIFE_FAULTS = (
     ),
     Fault(
         "another run continued",
-        "hpc_dl/checkpoint/ownership.py",
+        "hpc_dl/checkpoint/storage/ownership.py",
         "if may_continue(root, author, this):",
         "if True:",
         "unit/launch/test_run_ownership.py",

@@ -16,7 +16,6 @@ from typing import Any, NamedTuple, cast
 import numpy as np
 import torch
 
-from hpc_dl.checkpoint.coordination import job_group
 from hpc_dl.checkpoint.export.pickle_parser import InertObject, Name, parse
 from hpc_dl.checkpoint.format.files import disk_error
 from hpc_dl.checkpoint.format.layouts import TensorComponents
@@ -26,9 +25,10 @@ from hpc_dl.checkpoint.format.tree import tensor_of, torch_type
 from hpc_dl.checkpoint.parts import part_of
 from hpc_dl.checkpoint.parts.base import leaves_of
 from hpc_dl.checkpoint.parts.on_torch import BY_NAME, NAMES, Optimizer, by_name
-from hpc_dl.checkpoint.script_code import with_code
-from hpc_dl.checkpoint.tracked import HasNames
-from hpc_dl.checkpoint.workers import inner_state
+from hpc_dl.checkpoint.ranks.coordination import job_group
+from hpc_dl.checkpoint.state.script_code import with_code
+from hpc_dl.checkpoint.state.tracked import HasNames
+from hpc_dl.checkpoint.state.workers import inner_state
 from hpc_dl.core.arrays import StoredTensor
 from hpc_dl.core.compiled_names import uncompiled_keys, uncompiled_name
 from hpc_dl.errors import CheckpointError, OptionError

@@ -7,7 +7,7 @@ from hpc_dl.checkpoint.export.weights import ComputedTensor, Weights, select_par
 from hpc_dl.checkpoint.format.reader import CheckpointFiles, TensorInFiles
 from hpc_dl.checkpoint.format.shards import read_structure
 from hpc_dl.checkpoint.format.tree import Json
-from hpc_dl.checkpoint.workers import BY_WORKER, GLOBAL_WEIGHTS, PARAMETER_PATH, unstack
+from hpc_dl.checkpoint.state.workers import BY_WORKER, GLOBAL_WEIGHTS, PARAMETER_PATH, unstack
 from hpc_dl.core.arrays import StoredTensor
 
 

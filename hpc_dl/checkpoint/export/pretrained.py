@@ -35,7 +35,7 @@ from hpc_dl.checkpoint.export.weights import (
 from hpc_dl.checkpoint.format.files import disk_error, make_folder, write_durably
 from hpc_dl.checkpoint.format.tensors import Array, type_name, type_of, write_tensors
 from hpc_dl.checkpoint.format.tree import tensor_of
-from hpc_dl.checkpoint.model_metadata import ModelDescription
+from hpc_dl.checkpoint.state.model_metadata import ModelDescription
 from hpc_dl.core.arrays import StoredTensor, host_view
 from hpc_dl.core.hub import CONFIG, GENERATION_CONFIG, import_transformers
 from hpc_dl.errors import CheckpointError, OptionError, UnsupportedError

@@ -9,7 +9,7 @@ from hpc_dl.checkpoint.format.reader import CheckpointFiles
 from hpc_dl.checkpoint.format.shards import read_structure
 from hpc_dl.checkpoint.format.tensors import has_safetensors_type, type_name
 from hpc_dl.checkpoint.format.tree import AS, TENSOR, Json
-from hpc_dl.checkpoint.model_metadata import PARAMETERS_KEY
+from hpc_dl.checkpoint.state.model_metadata import PARAMETERS_KEY
 from hpc_dl.core.text import shortened
 from hpc_dl.errors import OptionError
 

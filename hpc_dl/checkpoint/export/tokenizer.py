@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Any
 
 from hpc_dl.checkpoint.format.files import disk_error, make_folder, write_durably
-from hpc_dl.checkpoint.model_metadata import ModelDescription
+from hpc_dl.checkpoint.state.model_metadata import ModelDescription
 from hpc_dl.core.hub import CONFIG, TOKENIZER_PATTERNS, model_folder, tokenizer_files
 from hpc_dl.errors import OptionError
 

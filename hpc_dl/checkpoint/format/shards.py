@@ -23,7 +23,7 @@ from hpc_dl.checkpoint.format.tensors import (
     write_tensors,
 )
 from hpc_dl.checkpoint.format.tree import Flat, Json, parse_structure
-from hpc_dl.checkpoint.snapshot import DeviceTensor
+from hpc_dl.checkpoint.saving.snapshot import DeviceTensor
 
 #: Smaller tensors are not split among writers.
 SMALL = 1 << 16

@@ -13,9 +13,9 @@ from typing import Any, NamedTuple
 
 import xxhash
 
-from hpc_dl.checkpoint.coordination import Ranks
 from hpc_dl.checkpoint.format.files import make_folder, on_disk, remove_file, write_durably
 from hpc_dl.checkpoint.node_local.redundancy import check_installed, divide_into_sets, parse_scheme
+from hpc_dl.checkpoint.ranks.coordination import Ranks
 from hpc_dl.checkpoint.store import Store
 from hpc_dl.core.launcher_env import real_path
 from hpc_dl.errors import OptionError

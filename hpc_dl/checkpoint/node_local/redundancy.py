@@ -17,9 +17,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpc_dl.checkpoint.coordination import Ranks, RanksOverMessages, wait_polling
 from hpc_dl.checkpoint.format.files import OpenFile, write_durably
 from hpc_dl.checkpoint.format.manifest import FileRecord, Manifest
+from hpc_dl.checkpoint.ranks.coordination import Ranks, RanksOverMessages, wait_polling
 from hpc_dl.comm.protocol import Array, Work
 from hpc_dl.core.spec import Value, check_options, parse
 from hpc_dl.errors import CheckpointError, MissingComponentError, OptionError

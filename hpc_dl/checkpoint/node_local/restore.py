@@ -9,7 +9,6 @@ from typing import NamedTuple
 
 import numpy as np
 
-from hpc_dl.checkpoint.coordination import Ranks, RanksOverMessages
 from hpc_dl.checkpoint.format.files import (
     StorageError,
     digest_of,
@@ -31,6 +30,7 @@ from hpc_dl.checkpoint.node_local.redundancy import (
     check_installed,
     rebuild_files,
 )
+from hpc_dl.checkpoint.ranks.coordination import Ranks, RanksOverMessages
 from hpc_dl.checkpoint.store import MANIFEST, Store
 from hpc_dl.comm.protocol import FEW_RANKS
 from hpc_dl.core.run_identity import Author

@@ -15,7 +15,7 @@ from typing import Any, Protocol
 import numpy as np
 
 from hpc_dl.checkpoint.parts.base import LOAD_LAST, entries_of_all, is_model_parallel
-from hpc_dl.checkpoint.snapshot import host_array
+from hpc_dl.checkpoint.saving.snapshot import host_array
 from hpc_dl.core.arrays import gpu_module, gpu_type
 
 log = logging.getLogger("hpc_dl.checkpoint")

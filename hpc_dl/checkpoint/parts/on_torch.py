@@ -27,7 +27,6 @@ from hpc_dl.checkpoint.format.reader import (
     restored,
 )
 from hpc_dl.checkpoint.format.tree import torch_type
-from hpc_dl.checkpoint.model_metadata import FrozenBase
 from hpc_dl.checkpoint.parts.base import (
     LOAD_FIRST,
     LibraryPart,
@@ -48,7 +47,8 @@ from hpc_dl.checkpoint.parts.tensor_subclasses import (
     rebuild_wrappers,
     shard_of,
 )
-from hpc_dl.checkpoint.workers import (
+from hpc_dl.checkpoint.state.model_metadata import FrozenBase
+from hpc_dl.checkpoint.state.workers import (
     GLOBAL_WEIGHTS,
     PARAMETER_PATH,
     PARAMETER_STRIDES,

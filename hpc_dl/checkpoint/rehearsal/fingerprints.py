@@ -13,8 +13,8 @@ from hpc_dl.checkpoint.format.tree import OF_RANK, VALUES, flatten
 from hpc_dl.checkpoint.parts import part_of
 from hpc_dl.checkpoint.parts.base import leaves_of
 from hpc_dl.checkpoint.rehearsal.records import Fingerprint
-from hpc_dl.checkpoint.snapshot import host_array
-from hpc_dl.checkpoint.tracked import TrackedObjects
+from hpc_dl.checkpoint.saving.snapshot import host_array
+from hpc_dl.checkpoint.state.tracked import TrackedObjects
 from hpc_dl.comm.protocol import Array
 from hpc_dl.errors import CheckpointError
 

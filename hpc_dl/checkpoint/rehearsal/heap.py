@@ -11,7 +11,7 @@ from typing import Any
 from hpc_dl.checkpoint.format.tree import flatten
 from hpc_dl.checkpoint.rehearsal.fingerprints import fingerprint, leaves
 from hpc_dl.checkpoint.rehearsal.records import Untracked
-from hpc_dl.checkpoint.snapshot import backend_tensor
+from hpc_dl.checkpoint.saving.snapshot import backend_tensor
 from hpc_dl.core.keras_api import optimizer_variables
 from hpc_dl.errors import CheckpointError
 

@@ -10,8 +10,8 @@ import weakref
 from contextlib import suppress
 from pathlib import Path
 
-from hpc_dl.checkpoint.coordination import all_maxima, job_group
 from hpc_dl.checkpoint.format.tree import OF_RANK
+from hpc_dl.checkpoint.ranks.coordination import all_maxima, job_group
 from hpc_dl.checkpoint.rehearsal.batches import BatchLog, digest_of
 from hpc_dl.checkpoint.rehearsal.fingerprints import exemptions, fingerprint, leaves
 from hpc_dl.checkpoint.rehearsal.heap import find_untracked, has_data_parallel
@@ -26,7 +26,7 @@ from hpc_dl.checkpoint.rehearsal.records import (
     saved_runs,
     write_event,
 )
-from hpc_dl.checkpoint.tracked import TrackedObjects
+from hpc_dl.checkpoint.state.tracked import TrackedObjects
 from hpc_dl.core import omissions
 from hpc_dl.core.arrays import TensorShard
 from hpc_dl.core.stopping.shutdown import at_clean_exit

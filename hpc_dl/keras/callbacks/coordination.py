@@ -9,7 +9,7 @@ import keras
 import numpy as np
 
 from hpc_dl.checkpoint.parts.keras_layers import without_layer_state
-from hpc_dl.checkpoint.save_scheduler import steps_to_next_exchange
+from hpc_dl.checkpoint.scheduling.save_scheduler import steps_to_next_exchange
 from hpc_dl.comm.protocol import Array, FaultTolerant, stays_alone
 from hpc_dl.core.keras_api import keras_of
 from hpc_dl.errors import MismatchError, ReplicaDivergenceError

@@ -30,6 +30,7 @@ import keras
 import numpy as np
 
 from hpc_dl.checkpoint import Checkpointer
+from hpc_dl.checkpoint.divergence.rollback import RolledBack
 from hpc_dl.checkpoint.parts import generators
 from hpc_dl.checkpoint.parts.base import is_model_parallel
 from hpc_dl.checkpoint.parts.on_keras import (
@@ -39,7 +40,6 @@ from hpc_dl.checkpoint.parts.on_keras import (
     sync_variables,
 )
 from hpc_dl.checkpoint.rehearsal import current_rehearsal
-from hpc_dl.checkpoint.rollback import RolledBack
 from hpc_dl.comm import Op
 from hpc_dl.core.keras_api import inner_optimizer, is_keras2, keras_of, optimizer_variables
 from hpc_dl.core.omissions import warn_of_omission

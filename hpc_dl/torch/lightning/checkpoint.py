@@ -14,9 +14,9 @@ from typing import Any
 
 import hpc_dl.torch as hvd
 from hpc_dl.checkpoint import Checkpointer
+from hpc_dl.checkpoint.divergence.rollback import RolledBack
 from hpc_dl.checkpoint.rehearsal import current_rehearsal
-from hpc_dl.checkpoint.rollback import RolledBack
-from hpc_dl.checkpoint.stages import check_stage, end_stage
+from hpc_dl.checkpoint.script_checks.stages import check_stage, end_stage
 from hpc_dl.core.skip_list import CountedBatch, Span
 from hpc_dl.errors import CheckpointError, LaunchError, UnsupportedError
 from hpc_dl.torch.lightning.package import Callback, is_a

@@ -16,10 +16,10 @@ from typing import Any
 
 import torch
 
-from hpc_dl.checkpoint.buffers import BufferSlot, buffer_slots
+from hpc_dl.checkpoint.divergence.buffers import BufferSlot, buffer_slots
+from hpc_dl.checkpoint.divergence.unsaved_state import remove_param_groups
 from hpc_dl.checkpoint.parts import Part, generators, part_of
 from hpc_dl.checkpoint.parts.on_torch import loading_any_names
-from hpc_dl.checkpoint.unsaved_state import remove_param_groups
 from hpc_dl.core.compiled_names import uncompiled_keys, uncompiled_name
 from hpc_dl.core.text import plural
 from hpc_dl.torch.lightning.hidden_state import LIBRARIES

@@ -12,8 +12,8 @@ import torch.distributed as dist
 from torch import nn
 
 from hpc_dl.checkpoint.export.source import SourceWeights, box_of
-from hpc_dl.checkpoint.model_metadata import FrozenBase
 from hpc_dl.checkpoint.parts.tensor_subclasses import is_dtensor, shard_of
+from hpc_dl.checkpoint.state.model_metadata import FrozenBase
 from hpc_dl.core.hub import import_transformers
 from hpc_dl.errors import HpcDlError, OptionError
 from hpc_dl.torch.parallel.architectures import (

@@ -13,7 +13,6 @@ import torch
 from torch import nn
 from torch.distributed.fsdp import FSDPModule
 
-from hpc_dl.checkpoint.coordination import Ranks, ranks_of
 from hpc_dl.checkpoint.export.global_model import exported_weights
 from hpc_dl.checkpoint.export.pretrained import MAX_SHARD_BYTES, PretrainedExport
 from hpc_dl.checkpoint.export.tokenizer import copy_tokenizer, source_folder, tokenizer_mismatch
@@ -21,12 +20,13 @@ from hpc_dl.checkpoint.export.weights import FLOAT_TYPES
 from hpc_dl.checkpoint.format.files import make_folder, remove_folder
 from hpc_dl.checkpoint.format.reader import CheckpointFiles
 from hpc_dl.checkpoint.format.tree import Flat, flatten
-from hpc_dl.checkpoint.model_metadata import FrozenBase, describe_model
 from hpc_dl.checkpoint.parts import part_of
-from hpc_dl.checkpoint.save import write_to_store
-from hpc_dl.checkpoint.snapshot import split_by_memory, wrap_device_tensors
+from hpc_dl.checkpoint.ranks.coordination import Ranks, ranks_of
+from hpc_dl.checkpoint.saving.save import write_to_store
+from hpc_dl.checkpoint.saving.snapshot import split_by_memory, wrap_device_tensors
+from hpc_dl.checkpoint.state.model_metadata import FrozenBase, describe_model
+from hpc_dl.checkpoint.state.workers import WORKER
 from hpc_dl.checkpoint.store import Store
-from hpc_dl.checkpoint.workers import WORKER
 from hpc_dl.core.hub import tokenizer_files
 from hpc_dl.errors import OptionError, UnsupportedError
 from hpc_dl.world import CallSignature, current

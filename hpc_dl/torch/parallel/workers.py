@@ -15,7 +15,7 @@ import xxhash
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.hooks import RemovableHandle
 
-from hpc_dl.checkpoint.workers import WORKER, Worker
+from hpc_dl.checkpoint.state.workers import WORKER, Worker
 from hpc_dl.comm import Op
 from hpc_dl.core.text import plural
 from hpc_dl.errors import HpcDlError, OptionError

@@ -11,28 +11,28 @@ from typing import Any
 from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
 import hpc_dl.torch as hvd
-from hpc_dl.checkpoint.buffers import buffer_slots
-from hpc_dl.checkpoint.coordination import RanksOverCollectives
-from hpc_dl.checkpoint.divergence import (
+from hpc_dl.checkpoint.divergence.buffers import buffer_slots
+from hpc_dl.checkpoint.divergence.detection import (
     MAX_ROLLBACKS,
     SPIKE_FACTOR,
     DivergenceMonitor,
     DivergencePolicy,
     diverged_error,
 )
-from hpc_dl.checkpoint.parts.on_torch import loading_any_names
-from hpc_dl.checkpoint.rehearsal import current_rehearsal
-from hpc_dl.checkpoint.rollback import (
+from hpc_dl.checkpoint.divergence.rollback import (
     Meeting,
     RollbackLog,
     RolledBack,
     may_follow_divergence,
     meet_after_error,
 )
-from hpc_dl.checkpoint.save_scheduler import Interval, SaveScheduler
-from hpc_dl.checkpoint.stages import check_stage, end_stage
-from hpc_dl.checkpoint.stop import Reason, StopWatcher, exit_after_save
-from hpc_dl.checkpoint.unsaved_state import UnsavedState
+from hpc_dl.checkpoint.divergence.unsaved_state import UnsavedState
+from hpc_dl.checkpoint.parts.on_torch import loading_any_names
+from hpc_dl.checkpoint.ranks.coordination import RanksOverCollectives
+from hpc_dl.checkpoint.rehearsal import current_rehearsal
+from hpc_dl.checkpoint.scheduling.save_scheduler import Interval, SaveScheduler
+from hpc_dl.checkpoint.scheduling.stop import Reason, StopWatcher, exit_after_save
+from hpc_dl.checkpoint.script_checks.stages import check_stage, end_stage
 from hpc_dl.core.launcher_env import find_deadline, real_path
 from hpc_dl.core.step_clock import clock
 from hpc_dl.core.sweep_task import current_task

@@ -9,7 +9,7 @@ from pathlib import Path
 import hpc_dl.torch as hvd
 from hpc_dl.checkpoint.format.files import write_durably
 from hpc_dl.checkpoint.rehearsal import current_rehearsal
-from hpc_dl.checkpoint.save_scheduler import GAP_KEY, recorded_gap
+from hpc_dl.checkpoint.scheduling.save_scheduler import GAP_KEY, recorded_gap
 from hpc_dl.core.run_identity import (
     Author,
     current_author,

@@ -25,7 +25,7 @@ import hpc_dl.torch as hvd
 from hpc_dl.checkpoint.format.files import write_durably
 from hpc_dl.checkpoint.format.tensors import type_name, type_of
 from hpc_dl.checkpoint.format.tree import flatten, unflatten
-from hpc_dl.checkpoint.snapshot import host_array
+from hpc_dl.checkpoint.saving.snapshot import host_array
 from hpc_dl.errors import CheckpointError
 from hpc_dl.torch.transformers.adapters import load_trained
 from hpc_dl.torch.transformers.patches import unwrap_epochs, wrap_epochs

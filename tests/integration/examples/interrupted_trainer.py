@@ -19,7 +19,7 @@ from torch.utils.data import Dataset, IterableDataset, Sampler, WeightedRandomSa
 from transformers.trainer_callback import ExportableState
 
 import hpc_dl.torch as hvd
-from hpc_dl.checkpoint import save_scheduler
+from hpc_dl.checkpoint.scheduling import save_scheduler
 from hpc_dl.core.stopping import stop_requests
 from hpc_dl.errors import Interrupted, OptionError, TrainingDivergedError
 from hpc_dl.observe.divergence import read_divergence

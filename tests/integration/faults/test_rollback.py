@@ -83,7 +83,9 @@ def test_an_elastic_job_rolls_back_past_the_loss_of_rank_0(tmp_path):
 RAISES_ON_ONE_RANK = """
 import torch, torch.distributed as dist
 import hpc_dl.torch as hvd
-from hpc_dl.checkpoint import Checkpointer, rollback, save_scheduler
+from hpc_dl.checkpoint import Checkpointer
+from hpc_dl.checkpoint.divergence import rollback
+from hpc_dl.checkpoint.scheduling import save_scheduler
 
 rollback.ERROR_TIMEOUT, save_scheduler.steps_to_next_exchange = 1.0, lambda *_: 1000
 hvd.init()

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from job_runs import FRAMEWORKS, TIMEOUT, RunJob
 
-from hpc_dl.checkpoint.lock import Lock
+from hpc_dl.checkpoint.storage.lock import Lock
 from hpc_dl.observe import read_metrics
 from hpc_dl.observe.divergence import read_divergence
 

@@ -12,7 +12,7 @@ import pytest
 from job_runs import FRAMEWORKS, TIMEOUT, Finished, RunJob, run_in_turn
 from PIL import Image
 
-from hpc_dl.checkpoint.model_metadata import model_metadata
+from hpc_dl.checkpoint.state.model_metadata import model_metadata
 from hpc_dl.observe import read_metrics
 
 pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun"), pytest.mark.timeout(900)]

@@ -218,7 +218,7 @@ def test_a_host_that_was_cut_off_is_used_again(three: Hosts, write: Callable[[st
 
 def test_a_job_that_is_told_to_stop_saves_and_replaces_no_rank(start: Start) -> None:
     before = """
-from hpc_dl.checkpoint.stop import StopWatcher
+from hpc_dl.checkpoint.scheduling.stop import StopWatcher
 watcher = StopWatcher().__enter__()"""
     hook = """
 if step[0] == 20 and comm.rank == 0: print("ready", flush=True)

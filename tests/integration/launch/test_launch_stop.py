@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
 TRAIN = """
 import numpy as np
 from hpc_dl import world
-from hpc_dl.checkpoint.stop import Reason, StopWatcher, exit_after_save
+from hpc_dl.checkpoint.scheduling.stop import Reason, StopWatcher, exit_after_save
 from hpc_dl.core.launcher_env import find_deadline
 
 def train(signalled=None):

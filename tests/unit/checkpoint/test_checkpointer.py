@@ -12,9 +12,10 @@ import numpy as np
 import pytest
 
 from hpc_dl import world
-from hpc_dl.checkpoint import Checkpointer, CheckpointError, Interrupted, save
-from hpc_dl.checkpoint import directory as run_folder
-from hpc_dl.checkpoint.stop import SIGNALS
+from hpc_dl.checkpoint import Checkpointer, CheckpointError, Interrupted
+from hpc_dl.checkpoint.saving import save
+from hpc_dl.checkpoint.scheduling.stop import SIGNALS
+from hpc_dl.checkpoint.storage import directory as run_folder
 from hpc_dl.comm import Communicator, run_threads
 from hpc_dl.data import ShardedSampler
 from hpc_dl.errors import MismatchError, OptionError

@@ -14,12 +14,12 @@ from thread_cluster import Cluster
 
 from hpc_dl import world
 from hpc_dl.checkpoint import Checkpointer, CheckpointError
-from hpc_dl.checkpoint.coordination import RanksOverMessages
 from hpc_dl.checkpoint.format.tree import flatten
-from hpc_dl.checkpoint.lock import Lock
-from hpc_dl.checkpoint.model_metadata import write_classes
 from hpc_dl.checkpoint.parts import part_of
-from hpc_dl.checkpoint.save import Destination
+from hpc_dl.checkpoint.ranks.coordination import RanksOverMessages
+from hpc_dl.checkpoint.saving.save import Destination
+from hpc_dl.checkpoint.state.model_metadata import write_classes
+from hpc_dl.checkpoint.storage.lock import Lock
 from hpc_dl.checkpoint.store import MANIFEST, Store
 from hpc_dl.cli import main
 from hpc_dl.comm import Communicator, run_threads

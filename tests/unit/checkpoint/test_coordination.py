@@ -5,7 +5,7 @@ from collections.abc import Callable
 import numpy as np
 import pytest
 
-from hpc_dl.checkpoint.coordination import Ranks, RanksOverCollectives, ranks_of
+from hpc_dl.checkpoint.ranks.coordination import Ranks, RanksOverCollectives, ranks_of
 from hpc_dl.comm import Communicator, SerialCommunicator, run_threads
 from hpc_dl.errors import CheckpointError
 

@@ -19,9 +19,10 @@ from click.testing import CliRunner
 from torch import nn
 
 from hpc_dl import world
-from hpc_dl.checkpoint import Checkpointer, Store, divergence
+from hpc_dl.checkpoint import Checkpointer, Store
+from hpc_dl.checkpoint.divergence import detection as divergence
 from hpc_dl.checkpoint.format.manifest import FileRecord, Manifest
-from hpc_dl.checkpoint.stop import SIGNALS
+from hpc_dl.checkpoint.scheduling.stop import SIGNALS
 from hpc_dl.checkpoint.store import MANIFEST
 from hpc_dl.cli.checkpoint import command
 from hpc_dl.comm import Communicator, run_threads

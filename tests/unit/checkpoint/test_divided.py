@@ -16,13 +16,13 @@ from safetensors.numpy import load_file
 from hpc_dl import world
 from hpc_dl.arrays import StoredTensor, TensorShard, read_box
 from hpc_dl.checkpoint import Checkpointer, CheckpointError
-from hpc_dl.checkpoint.coordination import Ranks
 from hpc_dl.checkpoint.format import reader as stored
 from hpc_dl.checkpoint.format.reader import CheckpointFiles
-from hpc_dl.checkpoint.save import Destination, Retention
+from hpc_dl.checkpoint.ranks.coordination import Ranks
+from hpc_dl.checkpoint.saving.save import Destination, Retention
+from hpc_dl.checkpoint.saving.writer import Writer
+from hpc_dl.checkpoint.state.tracked import TrackedObjects
 from hpc_dl.checkpoint.store import MANIFEST, Store
-from hpc_dl.checkpoint.tracked import TrackedObjects
-from hpc_dl.checkpoint.writer import Writer
 from hpc_dl.cli import main as cli
 from hpc_dl.comm import Communicator, run_threads
 from hpc_dl.errors import UnsupportedError
@@ -280,7 +280,7 @@ class Redistributed(Stream):
 def test_state_that_differs_between_ranks_is_named_on_another_size(
     tmp_path: Path, is_sharded: bool, few_ranks: int, monkeypatch, caplog
 ) -> None:
-    monkeypatch.setattr("hpc_dl.checkpoint.restore.FEW_RANKS", few_ranks)
+    monkeypatch.setattr("hpc_dl.checkpoint.restoring.restore.FEW_RANKS", few_ranks)
 
     def warnings_on(size: int) -> list[str]:
         def main(rank: int) -> None:

@@ -13,11 +13,13 @@ import numpy as np
 import pytest
 from waiting import wait_until
 
-from hpc_dl.checkpoint import Checkpointer, Interrupted, Store, state_loader, writer
-from hpc_dl.checkpoint import save as saving
+from hpc_dl.checkpoint import Checkpointer, Interrupted, Store
 from hpc_dl.checkpoint.format import manifest
-from hpc_dl.checkpoint.membership import ElasticRanks
-from hpc_dl.checkpoint.state_transfer import StateReceiver
+from hpc_dl.checkpoint.ranks.membership import ElasticRanks
+from hpc_dl.checkpoint.ranks.state_transfer import StateReceiver
+from hpc_dl.checkpoint.restoring import state_loader
+from hpc_dl.checkpoint.saving import save as saving
+from hpc_dl.checkpoint.saving import writer
 from hpc_dl.comm import Choice, Op
 from hpc_dl.comm.elastic.communicator import ElasticCommunicator
 from hpc_dl.comm.tcp.communicator import TcpCommunicator

@@ -11,8 +11,8 @@ import pytest
 from elastic_ranks import Job, kill
 
 from hpc_dl.checkpoint import Checkpointer, Interrupted, Store
-from hpc_dl.checkpoint import directory as run_folder
-from hpc_dl.checkpoint.coordination import Ranks, RanksOverMessages
+from hpc_dl.checkpoint.ranks.coordination import Ranks, RanksOverMessages
+from hpc_dl.checkpoint.storage import directory as run_folder
 from hpc_dl.comm.elastic.communicator import ElasticCommunicator
 from hpc_dl.comm.tcp.member import Member
 from hpc_dl.data import ShardedSampler

@@ -19,9 +19,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from thread_cluster import Cluster, check, straight
 
-from hpc_dl.checkpoint import Checkpointer, CheckpointError, save
-from hpc_dl.checkpoint import directory as run_folder
-from hpc_dl.checkpoint.coordination import RanksOverCollectives, RanksOverMessages
+from hpc_dl.checkpoint import Checkpointer, CheckpointError
 from hpc_dl.checkpoint.format import shards
 from hpc_dl.checkpoint.format.files import disk_error, write_durably
 from hpc_dl.checkpoint.format.manifest import FileRecord
@@ -37,6 +35,9 @@ from hpc_dl.checkpoint.node_local.redundancy import (
     rebuild_files,
     write_parity,
 )
+from hpc_dl.checkpoint.ranks.coordination import RanksOverCollectives, RanksOverMessages
+from hpc_dl.checkpoint.saving import save
+from hpc_dl.checkpoint.storage import directory as run_folder
 from hpc_dl.comm import Communicator, PointToPoint, run_threads
 from hpc_dl.errors import MissingComponentError, OptionError
 

@@ -12,7 +12,7 @@ import pytest
 from checkpoints import fork
 from waiting import wait_until
 
-from hpc_dl.checkpoint.lock import RESERVE, Lock, Owner
+from hpc_dl.checkpoint.storage.lock import RESERVE, Lock, Owner
 from hpc_dl.checkpoint.store import Store
 from hpc_dl.errors import CheckpointError
 

@@ -11,7 +11,7 @@ pytestmark = pytest.mark.system
 
 SCRIPT = """
 import multiprocessing, pathlib
-from hpc_dl.checkpoint.lock import Lock
+from hpc_dl.checkpoint.storage.lock import Lock
 
 def work():
     Lock(pathlib.Path("own")).release()

@@ -12,7 +12,7 @@ from torch.optim import lr_scheduler as schedules
 
 import hpc_dl.torch as hvd
 from hpc_dl.checkpoint.parts import generators, part_of
-from hpc_dl.checkpoint.tracked import TrackedObjects
+from hpc_dl.checkpoint.state.tracked import TrackedObjects
 from hpc_dl.errors import CheckpointError
 
 Make = Callable[[Any], Any]

@@ -6,8 +6,8 @@ from contextlib import suppress
 import pytest
 
 from hpc_dl.checkpoint import Checkpointer
-from hpc_dl.checkpoint.lock import Lock
-from hpc_dl.checkpoint.save import Destination
+from hpc_dl.checkpoint.saving.save import Destination
+from hpc_dl.checkpoint.storage.lock import Lock
 from hpc_dl.errors import CheckpointError
 
 pytestmark = pytest.mark.core

@@ -4,8 +4,9 @@ import random
 import signal
 import time
 
-from hpc_dl.checkpoint import Checkpointer, save_scheduler
-from hpc_dl.checkpoint.save_session import SaveSession
+from hpc_dl.checkpoint import Checkpointer
+from hpc_dl.checkpoint.saving.save_session import SaveSession
+from hpc_dl.checkpoint.scheduling import save_scheduler
 from hpc_dl.core.launcher_env import SAVE_SIGNAL
 
 

@@ -15,10 +15,11 @@ from torch import nn
 from torch.nn.utils import prune
 from torch.utils.data import DataLoader
 
-from hpc_dl.checkpoint import Checkpointer, CheckpointError, Interrupted, Store, save_scheduler
-from hpc_dl.checkpoint.local_gradients import LocalGradients
-from hpc_dl.checkpoint.spikes import SpikeDetector
-from hpc_dl.checkpoint.stop import SIGNALS
+from hpc_dl.checkpoint import Checkpointer, CheckpointError, Interrupted, Store
+from hpc_dl.checkpoint.divergence.local_gradients import LocalGradients
+from hpc_dl.checkpoint.divergence.spikes import SpikeDetector
+from hpc_dl.checkpoint.scheduling import save_scheduler
+from hpc_dl.checkpoint.scheduling.stop import SIGNALS
 from hpc_dl.core.skip_list import SkipList, Span
 from hpc_dl.data import ShardedSampler
 from hpc_dl.errors import OptionError, TrainingDivergedError

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from hpc_dl.checkpoint.save_scheduler import (
+from hpc_dl.checkpoint.scheduling.save_scheduler import (
     EXCHANGE_OVERHEAD,
     EXCHANGE_SECONDS,
     FIRST_SAVE_SECONDS,

@@ -15,7 +15,7 @@ import torch
 
 from hpc_dl.checkpoint import Checkpointer
 from hpc_dl.checkpoint.format.tree import flatten, unflatten
-from hpc_dl.checkpoint.snapshot import host_array
+from hpc_dl.checkpoint.saving.snapshot import host_array
 from hpc_dl.core.arrays import TensorShard
 from hpc_dl.errors import CheckpointError
 

@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from hpc_dl.checkpoint.stop import (
+from hpc_dl.checkpoint.scheduling.stop import (
     SAME_SIGNAL_SECONDS,
     SHUTDOWN_SECONDS,
     SIGNALS,
@@ -177,7 +177,7 @@ def test_exit_after_save_has_code_75_and_one_message(
 def run(text: str) -> "subprocess.CompletedProcess[str]":
     script = f"""
 import os, signal, sys, time
-from hpc_dl.checkpoint.stop import StopWatcher, Reason, exit_after_save
+from hpc_dl.checkpoint.scheduling.stop import StopWatcher, Reason, exit_after_save
 def ended(child): return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
 {text}"""
     return subprocess.run(

@@ -7,9 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from hpc_dl.checkpoint import Checkpointer, Interrupted, directory, save_session
-from hpc_dl.checkpoint.save_scheduler import SaveScheduler
-from hpc_dl.checkpoint.stop import StopWatcher
+from hpc_dl.checkpoint import Checkpointer, Interrupted
+from hpc_dl.checkpoint.saving import save_session
+from hpc_dl.checkpoint.scheduling.save_scheduler import SaveScheduler
+from hpc_dl.checkpoint.scheduling.stop import StopWatcher
+from hpc_dl.checkpoint.storage import directory
 from unit.checkpoint.test_checkpointer import on_ranks
 
 EPOCH_STEPS, STEP_SECONDS, VALIDATION_SECONDS = 20, 50, 400

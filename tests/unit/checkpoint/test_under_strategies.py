@@ -12,16 +12,11 @@ import pytest
 import torch
 
 import hpc_dl.torch as hvd
-from hpc_dl.checkpoint import (
-    Checkpointer,
-    Interrupted,
-    Store,
-    save_scheduler,
-    save_session,
-    status_exchange,
-)
-from hpc_dl.checkpoint.save_scheduler import SaveScheduler
-from hpc_dl.checkpoint.stop import Reason
+from hpc_dl.checkpoint import Checkpointer, Interrupted, Store
+from hpc_dl.checkpoint.saving import save_session
+from hpc_dl.checkpoint.scheduling import save_scheduler, status_exchange
+from hpc_dl.checkpoint.scheduling.save_scheduler import SaveScheduler
+from hpc_dl.checkpoint.scheduling.stop import Reason
 from hpc_dl.errors import UnsupportedError
 from unit.checkpoint.test_checkpointer import on_ranks
 

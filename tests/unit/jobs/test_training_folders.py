@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from hpc_dl.checkpoint import Checkpointer, CheckpointError
-from hpc_dl.checkpoint.lock import Owner
+from hpc_dl.checkpoint.storage.lock import Owner
 from hpc_dl.errors import OptionError
 from hpc_dl.jobs.training.session import CHECKPOINTS, find_run_folder
 

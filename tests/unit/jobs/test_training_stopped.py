@@ -10,7 +10,7 @@ from torch.nn.functional import cross_entropy
 
 import hpc_dl.torch as hvd
 from hpc_dl.checkpoint import Checkpointer
-from hpc_dl.checkpoint.stop import Reason
+from hpc_dl.checkpoint.scheduling.stop import Reason
 from hpc_dl.comm import Communicator, run_threads
 from hpc_dl.data import ArrayImages
 from hpc_dl.errors import Interrupted

@@ -84,7 +84,7 @@ def test_the_request_to_save_reaches_a_checkpointer(tmp_path: Path) -> None:
     """It leaves other ignored signals alone."""
     (tmp_path / "rank.py").write_text(
         "import signal\n"
-        "from hpc_dl.checkpoint.stop import StopWatcher\n"
+        "from hpc_dl.checkpoint.scheduling.stop import StopWatcher\n"
         "with StopWatcher() as watcher:\n"
         "    for number in (signal.SIGHUP, signal.SIGUSR1):\n"
         "        signal.raise_signal(number)\n"

@@ -76,7 +76,7 @@ def test_one_rank_of_a_node_polls_and_another_takes_over(tmp_path: Path) -> None
 #: `slurm` signals the rank and all of its descendants, the innermost first.
 PRELUDE = """
 import concurrent.futures, contextlib, multiprocessing, os, posix, signal, subprocess, sys, time
-from hpc_dl.checkpoint.stop import StopWatcher
+from hpc_dl.checkpoint.scheduling.stop import StopWatcher
 from hpc_dl.core.processes import descendants
 
 def slurm():

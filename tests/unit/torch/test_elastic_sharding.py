@@ -109,7 +109,7 @@ def test_a_large_job_prefetches_only_the_shards_that_it_loads(
 
     opened = set[CheckpointFiles]()
     monkeypatch.setitem(globals(), "STEPS", 5)
-    monkeypatch.setattr("hpc_dl.checkpoint.restore.FEW_RANKS", 1)
+    monkeypatch.setattr("hpc_dl.checkpoint.restoring.restore.FEW_RANKS", 1)
     monkeypatch.setattr(TensorInFiles, "read", read_prefetched)
     expected = Job(3, main, "torch").run()[0][1]
     for first, weights in Job(3, main, "torch").run().values():

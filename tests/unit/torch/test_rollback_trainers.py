@@ -10,7 +10,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import hpc_dl.torch as hvd
-from hpc_dl.checkpoint import save_scheduler
+from hpc_dl.checkpoint.scheduling import save_scheduler
 from hpc_dl.errors import TrainingDivergedError
 from hpc_dl.observe.divergence import read_rollbacks
 

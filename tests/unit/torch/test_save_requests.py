@@ -9,7 +9,8 @@ from click.testing import CliRunner
 from torch.utils.data import DataLoader
 
 import hpc_dl.torch as hvd
-from hpc_dl.checkpoint import Store, save_scheduler
+from hpc_dl.checkpoint import Store
+from hpc_dl.checkpoint.scheduling import save_scheduler
 from hpc_dl.cli import main
 from hpc_dl.core.launcher_env import SAVE_SIGNAL
 

@@ -382,7 +382,7 @@ def test_large_jobs_load_one_strategy_state_after_a_resize(strategy, tmp_path, m
 
     run_threads(SIZE, main)
     expected = run_threads(2, main)[0]
-    monkeypatch.setattr("hpc_dl.checkpoint.restore.FEW_RANKS", 1)
+    monkeypatch.setattr("hpc_dl.checkpoint.restoring.restore.FEW_RANKS", 1)
     monkeypatch.setattr(StrategySession, "load_rank_states", record)
     assert torch.equal(run_threads(2, main)[0], expected)
     if strategy.startswith("diloco"):

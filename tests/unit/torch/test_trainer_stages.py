@@ -4,7 +4,7 @@ import pytest
 import torch
 
 import hpc_dl.torch as hvd
-from hpc_dl.checkpoint import stages
+from hpc_dl.checkpoint.script_checks import stages
 from hpc_dl.core import omissions
 from hpc_dl.errors import CheckpointError
 

@@ -7,8 +7,8 @@ import sys
 from collections.abc import Iterable
 from pathlib import Path
 
-from hpc_dl.checkpoint.coordination import RanksOverCollectives
 from hpc_dl.checkpoint.format.files import exists, on_disk
+from hpc_dl.checkpoint.ranks.coordination import RanksOverCollectives
 from hpc_dl.checkpoint.store import Entry, Store
 from hpc_dl.comm import Communicator
 from hpc_dl.core.launcher_env import real_path

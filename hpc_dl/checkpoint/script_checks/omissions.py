@@ -10,9 +10,13 @@ from collections import Counter
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from hpc_dl.checkpoint.accumulation import Accumulation
-from hpc_dl.checkpoint.tracked import TrackedObjects
-from hpc_dl.checkpoint.untracked import has_scheduler, untracked_optimizers, untracked_schedulers
+from hpc_dl.checkpoint.script_checks.accumulation import Accumulation
+from hpc_dl.checkpoint.script_checks.untracked import (
+    has_scheduler,
+    untracked_optimizers,
+    untracked_schedulers,
+)
+from hpc_dl.checkpoint.state.tracked import TrackedObjects
 from hpc_dl.core.omissions import warn_of_omission
 from hpc_dl.core.samplers import Sampler, SamplerUse, live_samplers
 from hpc_dl.core.text import shortened

@@ -16,7 +16,7 @@ import xxhash
 from hpc_dl.checkpoint.format.shards import SMALL, divide
 from hpc_dl.checkpoint.format.tensors import Array, bytes_of, type_name, type_of
 from hpc_dl.checkpoint.format.tree import OF_RANK, Flat, Json, flatten, unflatten
-from hpc_dl.checkpoint.snapshot import HostBuffer, as_host_arrays, memory_of
+from hpc_dl.checkpoint.saving.snapshot import HostBuffer, as_host_arrays, memory_of
 from hpc_dl.comm.elastic.communicator import ElasticCommunicator
 from hpc_dl.comm.mailbox import Receive
 from hpc_dl.core.arrays import gpu_module, is_device_tensor

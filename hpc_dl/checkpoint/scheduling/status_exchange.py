@@ -3,10 +3,10 @@
 import time
 from collections.abc import Callable
 
-from hpc_dl.checkpoint.accumulation import Accumulation
-from hpc_dl.checkpoint.divergence import DivergenceMonitor
-from hpc_dl.checkpoint.save_scheduler import RankStatus
-from hpc_dl.checkpoint.save_session import SaveSession
+from hpc_dl.checkpoint.divergence.detection import DivergenceMonitor
+from hpc_dl.checkpoint.saving.save_session import SaveSession
+from hpc_dl.checkpoint.scheduling.save_scheduler import RankStatus
+from hpc_dl.checkpoint.script_checks.accumulation import Accumulation
 from hpc_dl.comm.protocol import FaultTolerant
 from hpc_dl.world import current, is_initialized
 

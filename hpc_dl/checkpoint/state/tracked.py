@@ -6,8 +6,8 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from types import MappingProxyType
 from typing import Any, Protocol, runtime_checkable
 
-from hpc_dl.checkpoint.buffers import BufferSlot, buffer_slots
-from hpc_dl.checkpoint.collective_read import Needs
+from hpc_dl.checkpoint.divergence.buffers import BufferSlot, buffer_slots
+from hpc_dl.checkpoint.divergence.unsaved_state import UnsavedState
 from hpc_dl.checkpoint.format.containers import items_of, like
 from hpc_dl.checkpoint.format.reader import TensorInFiles, WantedBox, restored
 from hpc_dl.checkpoint.format.tree import GENERATORS, OF_RANK, flatten
@@ -26,8 +26,8 @@ from hpc_dl.checkpoint.parts.base import (
     replicated_objects,
     state_for_new_rank,
 )
-from hpc_dl.checkpoint.script_code import code_paths, with_code, without_code
-from hpc_dl.checkpoint.unsaved_state import UnsavedState
+from hpc_dl.checkpoint.restoring.collective_read import Needs
+from hpc_dl.checkpoint.state.script_code import code_paths, with_code, without_code
 from hpc_dl.core.compiled_names import uncompiled_name
 from hpc_dl.core.text import shortened
 from hpc_dl.errors import OptionError, UnsupportedError

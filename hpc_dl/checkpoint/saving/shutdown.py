@@ -3,10 +3,10 @@
 import logging
 from typing import NoReturn
 
-from hpc_dl.checkpoint.divergence import DivergenceMonitor, diverged_error
-from hpc_dl.checkpoint.save_session import SaveSession
-from hpc_dl.checkpoint.stop import Reason, exit_after_save
-from hpc_dl.checkpoint.unsaved_state import UnsavedHistory
+from hpc_dl.checkpoint.divergence.detection import DivergenceMonitor, diverged_error
+from hpc_dl.checkpoint.divergence.unsaved_state import UnsavedHistory
+from hpc_dl.checkpoint.saving.save_session import SaveSession
+from hpc_dl.checkpoint.scheduling.stop import Reason, exit_after_save
 from hpc_dl.comm.mailbox import PeerFailedError
 from hpc_dl.errors import CheckpointError
 from hpc_dl.world import CallSignature

@@ -5,8 +5,8 @@ from typing import Protocol, Self, TypeVar, runtime_checkable
 
 import numpy as np
 
-from hpc_dl.checkpoint.coordination import Ranks
-from hpc_dl.checkpoint.tracked import TrackedObjects
+from hpc_dl.checkpoint.ranks.coordination import Ranks
+from hpc_dl.checkpoint.state.tracked import TrackedObjects
 from hpc_dl.comm import Communicator
 from hpc_dl.comm.elastic.communicator import ElasticCommunicator
 from hpc_dl.comm.mailbox import PeerFailedError

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any, Protocol, runtime_checkable
 
 from hpc_dl.checkpoint.format.containers import items_of
-from hpc_dl.checkpoint.tracked import TrackedObjects
+from hpc_dl.checkpoint.state.tracked import TrackedObjects
 from hpc_dl.health.instrumentation import observed
 from hpc_dl.world import current, is_initialized
 

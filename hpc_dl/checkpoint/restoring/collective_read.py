@@ -24,7 +24,6 @@ from typing import Any, NamedTuple, TypeVar
 import numpy as np
 import xxhash
 
-from hpc_dl.checkpoint.coordination import Ranks, Request
 from hpc_dl.checkpoint.format.containers import map_values
 from hpc_dl.checkpoint.format.reader import (
     CheckpointFiles,
@@ -43,6 +42,7 @@ from hpc_dl.checkpoint.format.tree import (
     tensor_paths,
     unflatten,
 )
+from hpc_dl.checkpoint.ranks.coordination import Ranks, Request
 from hpc_dl.errors import CheckpointError
 
 log = logging.getLogger("hpc_dl.checkpoint")

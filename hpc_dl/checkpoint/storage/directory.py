@@ -6,15 +6,15 @@ import time
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from hpc_dl.checkpoint.coordination import ranks_of
 from hpc_dl.checkpoint.format.manifest import facts
-from hpc_dl.checkpoint.lock import Lock
-from hpc_dl.checkpoint.model_metadata import MODELS_KEY, PARAMETERS_KEY, SETTINGS_KEY
 from hpc_dl.checkpoint.node_local.nodes import open_level
-from hpc_dl.checkpoint.ownership import check_owner, owner_facts
-from hpc_dl.checkpoint.planner import Planner
-from hpc_dl.checkpoint.save import Destination
-from hpc_dl.checkpoint.save_scheduler import GAP_KEY, recorded_gap
+from hpc_dl.checkpoint.ranks.coordination import ranks_of
+from hpc_dl.checkpoint.saving.planner import Planner
+from hpc_dl.checkpoint.saving.save import Destination
+from hpc_dl.checkpoint.scheduling.save_scheduler import GAP_KEY, recorded_gap
+from hpc_dl.checkpoint.state.model_metadata import MODELS_KEY, PARAMETERS_KEY, SETTINGS_KEY
+from hpc_dl.checkpoint.storage.lock import Lock
+from hpc_dl.checkpoint.storage.ownership import check_owner, owner_facts
 from hpc_dl.checkpoint.store import Store
 from hpc_dl.comm import Communicator
 from hpc_dl.core.launcher_env import find_deadline, scheduled_job

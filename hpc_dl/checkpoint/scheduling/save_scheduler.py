@@ -18,8 +18,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpc_dl.checkpoint.coordination import all_maxima
-from hpc_dl.checkpoint.stop import Reason, StopWatcher
+from hpc_dl.checkpoint.ranks.coordination import all_maxima
+from hpc_dl.checkpoint.scheduling.stop import Reason, StopWatcher
 from hpc_dl.comm.queue import QueuedWork
 from hpc_dl.core.averages import median
 from hpc_dl.core.launcher_env import find_current_deadline

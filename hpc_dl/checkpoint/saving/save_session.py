@@ -2,15 +2,15 @@
 
 import logging
 
-from hpc_dl.checkpoint.directory import CheckpointDirectory
-from hpc_dl.checkpoint.divergence import DivergenceMonitor
-from hpc_dl.checkpoint.membership import ElasticRanks, FixedRanks
-from hpc_dl.checkpoint.rollback import RollbackLog
-from hpc_dl.checkpoint.save import Destination, Retention
-from hpc_dl.checkpoint.save_scheduler import Interval, SaveScheduler
-from hpc_dl.checkpoint.stop import StopWatcher
-from hpc_dl.checkpoint.tracked import TrackedObjects
-from hpc_dl.checkpoint.writer import Writer
+from hpc_dl.checkpoint.divergence.detection import DivergenceMonitor
+from hpc_dl.checkpoint.divergence.rollback import RollbackLog
+from hpc_dl.checkpoint.ranks.membership import ElasticRanks, FixedRanks
+from hpc_dl.checkpoint.saving.save import Destination, Retention
+from hpc_dl.checkpoint.saving.writer import Writer
+from hpc_dl.checkpoint.scheduling.save_scheduler import Interval, SaveScheduler
+from hpc_dl.checkpoint.scheduling.stop import StopWatcher
+from hpc_dl.checkpoint.state.tracked import TrackedObjects
+from hpc_dl.checkpoint.storage.directory import CheckpointDirectory
 from hpc_dl.comm import Communicator
 from hpc_dl.comm.mailbox import PeerFailedError
 from hpc_dl.core.step_clock import clock

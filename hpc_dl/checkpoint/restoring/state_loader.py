@@ -8,15 +8,15 @@ from contextlib import suppress
 from functools import partial
 from typing import TypeVar
 
-from hpc_dl.checkpoint.divergence import DivergenceMonitor
-from hpc_dl.checkpoint.membership import ElasticRanks
-from hpc_dl.checkpoint.model_metadata import SETTINGS_KEY
-from hpc_dl.checkpoint.omissions import OmissionChecks
-from hpc_dl.checkpoint.on_divergence import DivergenceHandler
-from hpc_dl.checkpoint.restore import restore
-from hpc_dl.checkpoint.save_session import SaveSession
-from hpc_dl.checkpoint.state_transfer import StateReceiver
-from hpc_dl.checkpoint.tracked import TrackedObjects, known_to_some_rank
+from hpc_dl.checkpoint.divergence.detection import DivergenceMonitor
+from hpc_dl.checkpoint.divergence.on_divergence import DivergenceHandler
+from hpc_dl.checkpoint.ranks.membership import ElasticRanks
+from hpc_dl.checkpoint.ranks.state_transfer import StateReceiver
+from hpc_dl.checkpoint.restoring.restore import restore
+from hpc_dl.checkpoint.saving.save_session import SaveSession
+from hpc_dl.checkpoint.script_checks.omissions import OmissionChecks
+from hpc_dl.checkpoint.state.model_metadata import SETTINGS_KEY
+from hpc_dl.checkpoint.state.tracked import TrackedObjects, known_to_some_rank
 from hpc_dl.core.step_clock import clock
 
 log = logging.getLogger("hpc_dl.checkpoint")

@@ -6,18 +6,22 @@ from contextlib import suppress
 from functools import partial
 from typing import SupportsFloat
 
-from hpc_dl.checkpoint.divergence import DivergenceMonitor, diverged_error
-from hpc_dl.checkpoint.rollback import (
+from hpc_dl.checkpoint.divergence.detection import DivergenceMonitor, diverged_error
+from hpc_dl.checkpoint.divergence.rollback import (
     Meeting,
     RollbackLog,
     RolledBack,
     may_follow_divergence,
     meet_after_error,
 )
-from hpc_dl.checkpoint.save_session import SaveSession
-from hpc_dl.checkpoint.shutdown import Shutdown
-from hpc_dl.checkpoint.tracked import TrackedObjects
-from hpc_dl.checkpoint.unsaved_state import UnsavedHistory, UnsavedState, reset_sharded_models
+from hpc_dl.checkpoint.divergence.unsaved_state import (
+    UnsavedHistory,
+    UnsavedState,
+    reset_sharded_models,
+)
+from hpc_dl.checkpoint.saving.save_session import SaveSession
+from hpc_dl.checkpoint.saving.shutdown import Shutdown
+from hpc_dl.checkpoint.state.tracked import TrackedObjects
 from hpc_dl.errors import CheckpointError, Interrupted, OptionError, TrainingDivergedError
 from hpc_dl.observe.divergence import Divergence
 

@@ -10,7 +10,7 @@ import weakref
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from hpc_dl.checkpoint.tracked import TrackedObjects
+from hpc_dl.checkpoint.state.tracked import TrackedObjects
 from hpc_dl.core.dynamo import inlined
 
 

@@ -14,7 +14,6 @@ from typing import Any, NamedTuple
 import numpy as np
 import xxhash
 
-from hpc_dl.checkpoint.coordination import Ranks
 from hpc_dl.checkpoint.format.manifest import (
     BoxTable,
     DividedRecord,
@@ -25,6 +24,7 @@ from hpc_dl.checkpoint.format.manifest import (
 from hpc_dl.checkpoint.format.shards import SMALL, WriteAssignment, divide
 from hpc_dl.checkpoint.format.tensors import type_name, type_of
 from hpc_dl.checkpoint.format.tree import OF_RANK, Flat, Json, content_of, has_later_types
+from hpc_dl.checkpoint.ranks.coordination import Ranks
 from hpc_dl.errors import CheckpointError
 
 

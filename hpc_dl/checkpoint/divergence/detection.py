@@ -20,10 +20,10 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpc_dl.checkpoint.buffers import BufferSlot
-from hpc_dl.checkpoint.coordination import all_maxima
-from hpc_dl.checkpoint.local_gradients import LocalGradients
-from hpc_dl.checkpoint.spikes import Jump, SpikeDetector
+from hpc_dl.checkpoint.divergence.buffers import BufferSlot
+from hpc_dl.checkpoint.divergence.local_gradients import LocalGradients
+from hpc_dl.checkpoint.divergence.spikes import Jump, SpikeDetector
+from hpc_dl.checkpoint.ranks.coordination import all_maxima
 from hpc_dl.core.arrays import host_view, is_device_tensor
 from hpc_dl.core.arrays.convert import is_keras_variable
 from hpc_dl.core.launcher_env import NEW_RUN_DIR, RUN_DIR

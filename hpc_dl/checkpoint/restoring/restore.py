@@ -8,9 +8,6 @@ from itertools import starmap
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from hpc_dl.checkpoint.collective_read import Needs, assign_shards, read_together
-from hpc_dl.checkpoint.coordination import RankOutOfMemoryError, Ranks
-from hpc_dl.checkpoint.differences import differing_paths, warn_of_differences
 from hpc_dl.checkpoint.format.files import StorageError, exists, on_disk
 from hpc_dl.checkpoint.format.manifest import Manifest
 from hpc_dl.checkpoint.format.reader import CheckpointFiles
@@ -22,7 +19,10 @@ from hpc_dl.checkpoint.node_local.restore import (
     checkpoints_on_node,
     read_from_nodes,
 )
-from hpc_dl.checkpoint.ownership import log_other_owner
+from hpc_dl.checkpoint.ranks.coordination import RankOutOfMemoryError, Ranks
+from hpc_dl.checkpoint.restoring.collective_read import Needs, assign_shards, read_together
+from hpc_dl.checkpoint.restoring.differences import differing_paths, warn_of_differences
+from hpc_dl.checkpoint.storage.ownership import log_other_owner
 from hpc_dl.checkpoint.store import MANIFEST, Entry, Store, not_skipped
 from hpc_dl.comm.protocol import FEW_RANKS
 from hpc_dl.core.run_identity import Author, current_author

@@ -14,8 +14,7 @@ from typing import Any, NamedTuple
 
 import xxhash
 
-from hpc_dl.checkpoint.coordination import Ranks, RanksOverMessages
-from hpc_dl.checkpoint.divergence import earliest_divergence
+from hpc_dl.checkpoint.divergence.detection import earliest_divergence
 from hpc_dl.checkpoint.format.files import digest_of, pieces_of, write_durably
 from hpc_dl.checkpoint.format.manifest import DIVERGED_KEY, SCHEMA, FileRecord, Manifest
 from hpc_dl.checkpoint.format.shards import (
@@ -28,8 +27,9 @@ from hpc_dl.checkpoint.format.tensors import Array, bytes_of
 from hpc_dl.checkpoint.format.tree import Flat
 from hpc_dl.checkpoint.node_local.nodes import Level
 from hpc_dl.checkpoint.node_local.redundancy import LAYOUT_KEY, NodeLayout, write_parity
-from hpc_dl.checkpoint.planner import Planner, TensorDivision
-from hpc_dl.checkpoint.snapshot import DeviceTensor, to_host
+from hpc_dl.checkpoint.ranks.coordination import Ranks, RanksOverMessages
+from hpc_dl.checkpoint.saving.planner import Planner, TensorDivision
+from hpc_dl.checkpoint.saving.snapshot import DeviceTensor, to_host
 from hpc_dl.checkpoint.store import Store
 from hpc_dl.comm.protocol import FEW_RANKS
 from hpc_dl.core.retries import without_waiting

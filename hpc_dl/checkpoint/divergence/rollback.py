@@ -14,9 +14,9 @@ from enum import Enum, auto
 from pathlib import Path
 from typing import Any
 
-from hpc_dl.checkpoint.coordination import Ranks, RanksOverMessages
-from hpc_dl.checkpoint.divergence import DivergenceMonitor
+from hpc_dl.checkpoint.divergence.detection import DivergenceMonitor
 from hpc_dl.checkpoint.format.files import exists, make_folder, read_file, write_durably
+from hpc_dl.checkpoint.ranks.coordination import Ranks, RanksOverMessages
 from hpc_dl.core.retries import without_waiting
 from hpc_dl.core.skip_list import CountedBatch, SkipList, Span
 from hpc_dl.core.text import plural

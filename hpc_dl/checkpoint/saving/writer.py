@@ -13,10 +13,10 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
-from hpc_dl.checkpoint.divergence import DivergenceMonitor
+from hpc_dl.checkpoint.divergence.detection import DivergenceMonitor
 from hpc_dl.checkpoint.format.tree import Flat, flatten
-from hpc_dl.checkpoint.save import Destination, Retention, SaveResult
-from hpc_dl.checkpoint.snapshot import (
+from hpc_dl.checkpoint.saving.save import Destination, Retention, SaveResult
+from hpc_dl.checkpoint.saving.snapshot import (
     HostBuffer,
     PinnedBuffer,
     Transfer,

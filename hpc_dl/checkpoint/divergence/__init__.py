@@ -1,0 +1,1 @@
+"""Detect NaN and spikes, and then stop the run or roll it back."""

@@ -1,0 +1,1 @@
+"""Coordination between the ranks, including those that join or leave an elastic job."""

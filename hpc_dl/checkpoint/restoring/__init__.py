@@ -1,0 +1,1 @@
+"""Restoring: find the newest intact checkpoint, read it, and load the tracked objects."""

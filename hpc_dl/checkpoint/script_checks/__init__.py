@@ -1,0 +1,1 @@
+"""Checks for mistakes in a training script that would make it resume incorrectly."""
