@@ -41,6 +41,7 @@ nav:
       - compile.md
       - monitoring.md
   - Example programs:
+      - repository/examples/README.md
       - repository/jobs/README.md
       - repository/jobs/fine-tuning.md
       - repository/examples/science/README.md
@@ -67,6 +68,7 @@ nav:
       - reference/troubleshooting.md
       - reference/versions.md
       - reference/guarantees.md
+      - reference/security.md
       - reference/limits.md
       - reference/launchers.md
       - reference/slurm.md

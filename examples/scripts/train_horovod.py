@@ -1,4 +1,4 @@
-"""A Horovod script for PyTorch, in which only the import has changed.
+"""A Horovod script for PyTorch, with hpc_dl's import and a Checkpointer.
 
 hpc-dl launch -n 2 examples/scripts/train_horovod.py
 """

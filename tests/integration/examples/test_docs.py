@@ -23,7 +23,7 @@ from hpc_dl.cli import main
 ROOT = Path(__file__).parents[3]
 PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").rglob("*.md"))]
 PAGES += sorted([*ROOT.glob("jobs/*.md"), *ROOT.glob("examples/*/README.md")])
-PAGES += [ROOT / "benchmarks/README.md"]
+PAGES += [ROOT / folder / "README.md" for folder in ("benchmarks", "examples", "hpc_dl")]
 #: Seconds for a launch, in which some thirty scripts may run in turn beside other tests.
 TIMEOUT = 600
 
@@ -58,7 +58,6 @@ ELSEWHERE = {
     ],
     "cluster/test_submit.py": [
         "hpc-dl submit examples/scripts/train_ddp.py --nodes 2",
-        "hpc-dl submit train.py --site generic-gpu --nodes 2",
         "hpc-dl submit jobs/digits.py --nodes 2",
         "hpc-dl submit jobs/digits.py --nodes 2 --tasks-per-node 2 --time 00:10:00",
     ],
@@ -364,3 +363,10 @@ def test_pages_named_in_the_source_exist():
     named = {name for path in sources for name in re.findall(r"docs/[\w/-]+\.md", path.read_text())}
     assert named
     assert [name for name in named if not (ROOT / name).exists()] == []
+
+
+def test_every_example_is_in_the_index():
+    index = (ROOT / "examples/README.md").read_text()
+    for path in ROOT.glob("examples/*/*.py"):
+        folder = path.parent.name
+        assert f"({folder}/{path.name})" in index or f"({folder}/README.md)" in index
