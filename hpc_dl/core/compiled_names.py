@@ -41,7 +41,9 @@ def renamed_like(saved: Mapping[Any, T], names: Iterable[Any]) -> dict[Any, T]:
     """
     own = dict.fromkeys(names)
     free = {uncompiled_name(n): n for n in own if isinstance(n, str) and n not in saved}
-    return {
-        free.pop(uncompiled_name(key), key) if isinstance(key, str) and key not in own else key: x
-        for key, x in saved.items()
-    }
+    renamed = {}
+    for key, value in saved.items():
+        if isinstance(key, str) and key not in own:
+            key = free.pop(uncompiled_name(key), key)
+        renamed[key] = value
+    return renamed

@@ -28,7 +28,8 @@ HANDSHAKE_TIMEOUT = 10.0
 MAX_HANDSHAKES = 64
 #: All ranks of a job connect to the roster at about the same time.
 _BACKLOG = 8192
-_NONCE_BYTES = _DIGEST_BYTES = 32
+_NONCE_BYTES = 32
+_DIGEST_BYTES = 32
 #: The length prefix of a JSON message.
 LENGTH = struct.Struct("<Q")
 #: No process of a job sends a longer JSON message.
@@ -54,7 +55,9 @@ class AuthenticatedListener:
         serve: Callable[[socket.socket], object],
         timeout: float | None = None,
     ):
-        self._secret, self._serve, self._timeout = secret.encode(), serve, timeout
+        self._secret = secret.encode()
+        self._serve = serve
+        self._timeout = timeout
         self._socket = close_after_fork(socket.create_server((host, 0), backlog=_BACKLOG))
         self.port: int = self._socket.getsockname()[1]
         self.is_open = True
@@ -308,7 +311,8 @@ class Channel:
         if not data:
             raise ConnectionError("the connection is closed")
         self._received += data
-        messages, header = [], LENGTH.size
+        messages = []
+        header = LENGTH.size
         while len(self._received) >= header:
             end = header + json_length(self._received[:header])
             if len(self._received) < end:

@@ -7,7 +7,8 @@ import struct
 import sys
 
 #: Linux's F_OFD_SETLK and F_OFD_SETLKW, which Pythons built against an old glibc do not name.
-_SET, _SET_AND_WAIT = 37, 38
+_SET = 37
+_SET_AND_WAIT = 38
 
 
 def lock_file(descriptor: int, wait: bool) -> None:
@@ -25,11 +26,15 @@ def lock_file(descriptor: int, wait: bool) -> None:
     if sys.platform == "linux":
         whole_file = struct.pack("hhqqi4x", fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0)
         try:
-            fcntl.fcntl(descriptor, _SET_AND_WAIT if wait else _SET, whole_file)
+            command = _SET_AND_WAIT if wait else _SET
+            fcntl.fcntl(descriptor, command, whole_file)
             return
         except PermissionError as error:  # POSIX allows EACCES for a lock that is held.
             raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN)) from error
         except OSError as error:
             if error.errno != errno.EINVAL:  # The kernel or the sandbox lacks such locks.
                 raise
-    fcntl.flock(descriptor, fcntl.LOCK_EX if wait else fcntl.LOCK_EX | fcntl.LOCK_NB)
+    if wait:
+        fcntl.flock(descriptor, fcntl.LOCK_EX)
+    else:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)

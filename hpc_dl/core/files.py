@@ -29,7 +29,8 @@ def read_bounded(path: Path, limit: int) -> bytes:
     with path.open("rb") as file:
         status = os.fstat(file.fileno())
         if status.st_size <= limit:
-            content = file.read(-1 if stat.S_ISREG(status.st_mode) else limit + 1)
+            length = -1 if stat.S_ISREG(status.st_mode) else limit + 1
+            content = file.read(length)
             if len(content) <= limit:
                 return content
     raise OSError(errno.EFBIG, f"it is larger than {limit:,} bytes", str(path))
@@ -59,13 +60,16 @@ def replace_file(
     Raises:
         OSError: The file cannot be written.
     """
-    unique, flags = "", os.O_TRUNC
+    unique = ""
+    flags = os.O_TRUNC
     if several_writers:
-        unique, flags = f".{secrets.token_hex(8)}", os.O_EXCL
+        unique = f".{secrets.token_hex(8)}"
+        flags = os.O_EXCL
     temporary = path.with_name(f"{path.name}{unique}{PART}")
     try:
         flags |= os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC
-        descriptor = os.open(temporary, flags, 0o666 if mode is None else mode)
+        permissions = 0o666 if mode is None else mode
+        descriptor = os.open(temporary, flags, permissions)
         try:
             if mode is not None:  # The umask may have cleared some bits.
                 os.fchmod(descriptor, mode)

@@ -22,7 +22,8 @@ MAX_HOSTS = 1_000_000
 #: The limit of DNS.
 _LONGEST_HOST_NAME = 255
 #: Set by launchers: the hosts, as ``host:ranks,host:ranks``, and a free port on the first one.
-LAUNCH_HOSTS, LAUNCH_PORT = "HPC_DL_LAUNCH_HOSTS", "HPC_DL_LAUNCH_PORT"
+LAUNCH_HOSTS = "HPC_DL_LAUNCH_HOSTS"
+LAUNCH_PORT = "HPC_DL_LAUNCH_PORT"
 #: Set by job scripts: rank 0's address on the network that the site profile names.
 LAUNCH_ADDRESS = "HPC_DL_LAUNCH_ADDRESS"
 #: Set by job scripts: the addresses of all nodes on that network, as ``node=address`` words.
@@ -107,7 +108,10 @@ def framework_variables(place: RankPlacement, environ: Mapping[str, str]) -> dic
     if place.size > 1 and workers and len(json.dumps(workers)) < _LONGEST:
         # mpiexec may deal ranks to the nodes in turn. A worker's address must still be its own.
         own = nodes[position.node].name, position.local_rank
-        index = order.index(own) if _is_by_mpirun(environ) and order.count(own) == 1 else place.rank
+        if _is_by_mpirun(environ) and order.count(own) == 1:
+            index = order.index(own)
+        else:
+            index = place.rank
         task = {"type": "worker", "index": index}
         found["TF_CONFIG"] = json.dumps({"cluster": {"worker": workers}, "task": task})
     return found
@@ -171,14 +175,16 @@ def find_nodes(place: RankPlacement, environ: Mapping[str, str]) -> list[Node]:
         names, ranks = split_hosts(_unpack_hosts(environ[LAUNCH_HOSTS]).split(","))
     elif tasks := find_task_map(place.launcher, environ):
         counts = Counter(tasks.nodes)
-        names, ranks = tasks.names, [counts[node] for node in range(len(tasks.names))]
+        names = tasks.names
+        ranks = [counts[node] for node in range(len(tasks.names))]
     elif "SLURM_STEP_NODELIST" in environ and not _is_by_mpirun(environ):
         names = expand_hosts(environ["SLURM_STEP_NODELIST"])
         ranks = expand_counts(environ.get("SLURM_STEP_TASKS_PER_NODE", ""))
     else:
         # mpiexec starts one rank per slot, unless it is given a number for all nodes.
         slots = _allocated_hosts(place, environ)
-        names, ranks = list(slots), list(slots.values())
+        names = list(slots)
+        ranks = list(slots.values())
         own = _index_of(place.node, names)
         if sum(ranks) != size or (own is not None and ranks[own] != place.local_size):
             ranks = [place.local_size or 0] * (size // (place.local_size or size))
@@ -246,7 +252,8 @@ def find_position(
         own = _index_of(place.node, list(_allocated_hosts(place, environ or {})))
         number = place.rank // local_size if own is None else own
         return RankPosition(number, place.local_rank or 0, local_size)
-    number, first = 0, 0
+    number = 0
+    first = 0
     while first + nodes[number].ranks <= place.rank:
         first += nodes[number].ranks
         number += 1
@@ -264,7 +271,9 @@ def find_other_node(place: RankPlacement, environ: Mapping[str, str]) -> str:
     nodes = find_nodes(place, environ)
     if len(nodes) < 2:
         return ""
-    return nodes[0 if find_position(place, nodes, environ).node else 1].name
+    if find_position(place, nodes, environ).node:
+        return nodes[0].name
+    return nodes[1].name
 
 
 def host_patterns(text: str) -> list[str]:
@@ -284,7 +293,10 @@ def expand_hosts(text: str) -> list[str]:
     found: list[str] = []
     try:
         for pattern in host_patterns(text):
-            found += _expand(pattern, MAX_HOSTS - len(found)) if "[" in pattern else [pattern]
+            if "[" in pattern:
+                found += _expand(pattern, MAX_HOSTS - len(found))
+            else:
+                found.append(pattern)
     except ValueError as error:
         raise OptionError(f"the host list {text[:100]!r} is invalid: {error}") from None
     return found
@@ -293,7 +305,9 @@ def expand_hosts(text: str) -> list[str]:
 def _expand(pattern: str, limit: int) -> list[str]:
     """Return the hosts of a name with ranges; raises ``ValueError`` for more than ``limit``."""
     prefix, *groups = pattern.split("[")
-    choices, count, length = [[prefix]], 1, len(prefix)
+    choices = [[prefix]]
+    count = 1
+    length = len(prefix)
     for group in groups:
         ranges, bracket, suffix = group.partition("]")
         if not bracket:

@@ -62,7 +62,9 @@ def check_versions(*modules: str) -> None:
         is_capped = module in _ONE_MAJOR_VERSION
         if release >= (major, minor) and (release[0] == major or not is_capped):
             continue
-        wanted = f">={major}.{minor}" + (f",<{major + 1}" if is_capped else "")
+        wanted = f">={major}.{minor}"
+        if is_capped:
+            wanted += f",<{major + 1}"
         if module == "keras" and release == (2, 15):
             remedy = _BUILT_IN_KERAS
         elif module == "horovod":

@@ -52,13 +52,14 @@ def explain_gpu_error(message: str) -> str:
         return ""
     if late := late_mask():
         return late
-    gpus, local_size = _visible_gpus(), find_place().local_size
+    gpus = _visible_gpus()
+    local_size = find_place().local_size
     if _MISSING.search(message):
-        return (
-            f"the script asked for a GPU that this rank does not have: it sees {gpus}"
-            + (f", and its node runs {plural(local_size, 'rank')}" if local_size else "")
-            + "; start at most one rank per GPU, and select it with LOCAL_RANK % device_count()"
-        )
+        problem = f"the script asked for a GPU that this rank does not have: it sees {gpus}"
+        if local_size:
+            problem += f", and its node runs {plural(local_size, 'rank')}"
+        remedy = "start at most one rank per GPU, and select it with LOCAL_RANK % device_count()"
+        return f"{problem}; {remedy}"
     cause = "two ranks use the same GPU"
     if _BUSY in message:
         cause = "the GPU is unavailable, usually because another rank or process has it exclusively"

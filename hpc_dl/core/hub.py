@@ -7,7 +7,8 @@ from typing import Any
 
 from hpc_dl.errors import MissingComponentError, OptionError
 
-CONFIG, GENERATION_CONFIG = "config.json", "generation_config.json"
+CONFIG = "config.json"
+GENERATION_CONFIG = "generation_config.json"
 #: The files of tokenizers and their chat templates.
 TOKENIZER_PATTERNS = (
     *("tokenizer*", "special_tokens_map.json", "added_tokens.json", "vocab.*", "merges.txt"),

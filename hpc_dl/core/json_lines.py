@@ -60,11 +60,13 @@ def read_log(path: Path, parse: Callable[[bytes], T]) -> list[T]:
 def read_tails(path: Path, parse: Callable[[bytes], T]) -> Iterator[tuple[list[T], bool]]:
     """Yield the parsed lines of ever longer tails of a log, and whether each is the whole log."""
     with suppress(OSError), path.open("rb") as file:
-        size, length = file.seek(0, os.SEEK_END), _TAIL_BYTES
+        size = file.seek(0, os.SEEK_END)
+        length = _TAIL_BYTES
         while True:
             start = file.seek(max(0, size - length))
             lines = file.read(size - start).splitlines()
-            yield _parse_lines(lines[1:] if start else lines, parse), start == 0
+            whole_lines = lines[1:] if start else lines
+            yield _parse_lines(whole_lines, parse), start == 0
             if start == 0:
                 return
             length *= 8

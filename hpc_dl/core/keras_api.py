@@ -62,7 +62,10 @@ def default_keras() -> Any:
         version = 2 if setting in ("true", "True", "1") else 3
     elif "tf_keras" in sys.modules:
         keras = sys.modules.get("keras")
-        version = 2 if keras is None or keras.backend.backend() == "tensorflow" else 3
+        if keras is None or keras.backend.backend() == "tensorflow":
+            version = 2
+        else:
+            version = 3
     else:
         version = 3
     try:
@@ -97,7 +100,14 @@ def refuse_other_keras(layer: Any) -> None:
         state = sys.modules.get("tf_keras.src.engine.base_layer_utils")
         is_foreign = state is not None and state.call_context().in_call
     if is_foreign:
-        own, other, setting = (2, 3, 0) if is_keras2(layer) else (3, 2, 1)
+        if is_keras2(layer):
+            own = 2
+            other = 3
+            setting = 0
+        else:
+            own = 3
+            other = 2
+            setting = 1
         raise UnsupportedError(
             f"layer {layer.name!r} was created for Keras {own}, but a Keras {other} model calls "
             f"it and would not train its weights; set TF_USE_LEGACY_KERAS={setting}"
@@ -151,7 +161,9 @@ def optimizer_name(optimizer: Any) -> str:
     if not is_keras2(optimizer):
         return str(optimizer.name)
     inner = inner_optimizer(optimizer)
-    return str(inner._name if is_legacy_optimizer(inner) else inner.name)
+    if is_legacy_optimizer(inner):
+        return str(inner._name)
+    return str(inner.name)
 
 
 def step_counter(optimizer: Any) -> Any:
@@ -174,7 +186,8 @@ def build_optimizer(optimizer: Any, variables: Sequence[Any]) -> None:
             with keras_of(optimizer).name_scope(optimizer.name):
                 optimizer.build(variables)
         return
-    tf, inner = sys.modules["tensorflow"], inner_optimizer(optimizer)
+    tf = sys.modules["tensorflow"]
+    inner = inner_optimizer(optimizer)
     # These are the names that `apply_gradients` would give.
     with tf.init_scope(), tf.name_scope(optimizer_name(inner)):
         if is_legacy_optimizer(inner):
@@ -202,14 +215,17 @@ def optimized_variables(optimizer: Any, candidates: Sequence[Any] = ()) -> list[
 
 
 def _variable_ids(inner: Any) -> list[str]:
-    return list(inner._slots if is_legacy_optimizer(inner) else getattr(inner, "_index_dict", ()))
+    if is_legacy_optimizer(inner):
+        return list(inner._slots)
+    return list(getattr(inner, "_index_dict", ()))
 
 
 def optimizer_variables(optimizer: Any) -> list[Any]:
     """Return all state of an optimizer: step count, learning rate, slots and loss scale."""
     if not is_keras2(optimizer):
         return list(optimizer.variables)
-    tf, inner = sys.modules["tensorflow"], inner_optimizer(optimizer)
+    tf = sys.modules["tensorflow"]
+    inner = inner_optimizer(optimizer)
     with tf.init_scope():
         if is_legacy_optimizer(inner):
             inner._create_hypers()

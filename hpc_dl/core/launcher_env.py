@@ -26,7 +26,8 @@ EXPECTED_SIZE = "HPC_DL_EXPECTED_SIZE"
 RANK = "HPC_DL_RANK"
 #: The offset to add to ``SLURM_PROCID`` if Slurm numbers the processes of such a job.
 RANK_BASE = "HPC_DL_RANK_BASE"
-LOCAL_RANK, LOCAL_SIZE = "HPC_DL_LOCAL_RANK", "HPC_DL_LOCAL_SIZE"
+LOCAL_RANK = "HPC_DL_LOCAL_RANK"
+LOCAL_SIZE = "HPC_DL_LOCAL_SIZE"
 #: The addresses of the roster; set only in jobs that survive the loss of ranks.
 ROSTER = "HPC_DL_ROSTER"
 #: The secret that authenticates the members of a job.
@@ -50,8 +51,10 @@ SAVE_SIGNAL = signal.SIGURG
 EXCLUDE_SLOW = "HPC_DL_EXCLUDE_SLOW"
 #: Horovod's variable for the timeline file.
 TIMELINE = "HOROVOD_TIMELINE"
-#: The run directory, and the one that `hpc-dl launch` proposes for scripts that report without one.
-RUN_DIR, NEW_RUN_DIR = "HPC_DL_RUN_DIR", "HPC_DL_NEW_RUN_DIR"
+#: The run directory.
+RUN_DIR = "HPC_DL_RUN_DIR"
+#: The run directory that `hpc-dl launch` proposes for scripts that report without one.
+NEW_RUN_DIR = "HPC_DL_NEW_RUN_DIR"
 #: The Unix time at which `hpc-dl launch` began, and its number of hosts, separated by a space.
 LAUNCHED = "HPC_DL_LAUNCHED"
 #: The spec of the communicator that ``init()`` uses by default.
@@ -66,8 +69,10 @@ SUPERVISOR = "HPC_DL_SUPERVISOR"
 TRACKERS = "HPC_DL_TRACKERS"
 #: The directory in which the ranks record a start of `hpc-dl rehearse`.
 REHEARSAL = "HPC_DL_REHEARSAL"
-#: The directory of a job's code snapshot, and the git commit from which it was taken.
-SNAPSHOT, COMMIT = "HPC_DL_SNAPSHOT", "HPC_DL_COMMIT"
+#: The directory of a job's code snapshot.
+SNAPSHOT = "HPC_DL_SNAPSHOT"
+#: The git commit from which the snapshot was taken.
+COMMIT = "HPC_DL_COMMIT"
 #: The root of the temporary mirror in which a job with a snapshot of 0.3.0 runs.
 MIRROR = "HPC_DL_MIRROR"
 
@@ -87,7 +92,9 @@ class _Variables(NamedTuple):
 
 
 _TORCH = ("RANK", "WORLD_SIZE", "LOCAL_RANK")
-_OPEN_MPI, _PMI_LAUNCHER, FLUX = "Open MPI's mpirun", "mpiexec or srun (PMI)", "flux run"
+_OPEN_MPI = "Open MPI's mpirun"
+_PMI_LAUNCHER = "mpiexec or srun (PMI)"
+FLUX = "flux run"
 #: The first matching launcher wins. Inner launchers come first, because their ranks inherit the
 #: variables of both: srun starts torchrun, and Open MPI starts its ranks through srun.
 _LAUNCHERS: Mapping[str, _Variables] = {
@@ -205,7 +212,9 @@ def find_outer_launchers(environ: Mapping[str, str] = os.environ) -> list[Launch
     if not alone or "SLURM_PTY_PORT" in environ:  # `srun --pty` starts a shell, on one node
         return []
     outer = [other for other in _fitting(environ) if other.name not in _WITHOUT_MPI]
-    return [] if outer and outer[0].size == 1 else [one for one in outer if (one.size or 1) > 1]
+    if outer and outer[0].size == 1:
+        return []
+    return [one for one in outer if (one.size or 1) > 1]
 
 
 @dataclass(frozen=True)
@@ -231,7 +240,9 @@ class RankPlacement:
     @property
     def mpi_size(self) -> int:
         """The expected size of ``MPI_COMM_WORLD``, or 0 if the launcher does not determine it."""
-        return 0 if self.launcher in _WITHOUT_MPI else self.size or 0
+        if self.launcher in _WITHOUT_MPI:
+            return 0
+        return self.size or 0
 
 
 def find_place(environ: Mapping[str, str] = os.environ) -> RankPlacement:
@@ -262,7 +273,9 @@ def _first_number(names: str, environ: Mapping[str, str]) -> int | None:
 
 
 def _number(text: str | None) -> int | None:
-    return int(text) if text and text.isdigit() else None
+    if text and text.isdigit():
+        return int(text)
+    return None
 
 
 def node_name() -> str:
@@ -328,7 +341,9 @@ def state_of_parent(environ: Mapping[str, str]) -> str:
     """Return the state of the rank that started this process, or an empty string if none did."""
     process, state, start, connection = environ.get(RANK_PROCESS, "0 - - -").split()
     is_child = process != str(os.getpid()) and start == _start_id(environ)
-    return state if is_child and _launcher_connection(environ) in ("", connection) else ""
+    if is_child and _launcher_connection(environ) in ("", connection):
+        return state
+    return ""
 
 
 def _launcher_connection(environ: Mapping[str, str]) -> str:
@@ -416,7 +431,11 @@ def find_current_deadline(now: float) -> float | None:
         return None
     left = math.inf if set(answer.split()) == {"UNLIMITED"} else seconds_left(answer)
     own = _read_time(DEADLINE)
-    return None if left is None else min(now + left, math.inf if own is None else own)
+    if left is None:
+        return None
+    if own is None:
+        return now + left
+    return min(now + left, own)
 
 
 def _query_time_left(job: str, timeout: float) -> str:
@@ -479,6 +498,9 @@ def real_path(path: str | os.PathLike[str]) -> str:
     A job with a snapshot of 0.3.0 runs in a temporary mirror of the project, from which its new
     files are moved to the project itself.
     """
-    resolved, mirror = os.path.realpath(path), os.environ.get(MIRROR)
+    resolved = os.path.realpath(path)
+    mirror = os.environ.get(MIRROR)
     is_inside = mirror and resolved.startswith(mirror + os.sep)
-    return resolved.removeprefix(mirror or "") if is_inside else resolved
+    if is_inside:
+        return resolved.removeprefix(mirror or "")
+    return resolved

@@ -79,7 +79,8 @@ def neighbour_pairs(size: int) -> Iterator[list[tuple[int, int]]]:
     """
     if size < 2:
         return
-    ring = [(node, (node + 1) % size) for node in range(size if size > 2 else 1)]
+    link_count = size if size > 2 else 1
+    ring = [(node, (node + 1) % size) for node in range(link_count)]
     odd = [ring.pop()] if size % 2 else []
     yield ring[::2]
     if ring[1::2]:

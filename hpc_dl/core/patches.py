@@ -95,7 +95,9 @@ def _initialize_cuda_first(torch: Any) -> None:
 
 
 def _initialize_before(owner: type, name: str) -> None:
-    cuda, method, own = sys.modules["torch"].cuda, getattr(owner, name), vars(owner).get(name)
+    cuda = sys.modules["torch"].cuda
+    method = getattr(owner, name)
+    own = vars(owner).get(name)
 
     @functools.wraps(method)
     def initializing(*arguments: Any, **options: Any) -> Any:
@@ -103,7 +105,10 @@ def _initialize_before(owner: type, name: str) -> None:
         return method(*arguments, **options)
 
     setattr(owner, name, initializing)
-    cuda._lazy_call(lambda: delattr(owner, name) if own is None else setattr(owner, name, own))
+    if own is None:
+        cuda._lazy_call(lambda: delattr(owner, name))
+    else:
+        cuda._lazy_call(lambda: setattr(owner, name, own))
 
 
 def is_choosing_device(module: Any) -> bool:
@@ -142,7 +147,8 @@ def hide_backend(dist: Any, name: str) -> None:
     If any plugin is listed, torch does not make gloo the default backend of a process group created
     with ``cpu:gloo`` or ``cpu:gloo,xpu:xccl``.
     """
-    plugins = dist.Backend._plugins = _Plugins(dist.Backend._plugins)
+    plugins = _Plugins(dist.Backend._plugins)
+    dist.Backend._plugins = plugins
     plugins.hidden = name.upper()
 
 
@@ -236,10 +242,13 @@ def apply_dynamo_rules(convert_frame: Any, rules: DynamoRules) -> None:
     Args:
         convert_frame: The module ``torch._dynamo.convert_frame``.
     """
-    tracing, trace_rules = sys.modules["torch._dynamo.symbolic_convert"], convert_frame.trace_rules
+    tracing = sys.modules["torch._dynamo.symbolic_convert"]
+    trace_rules = convert_frame.trace_rules
     unsupported = sys.modules["torch._dynamo.exc"].Unsupported
-    handler, inliner = convert_frame.CatchErrorsWrapper, tracing.InliningInstructionTranslator
-    handle, check_inlineable = handler.__call__, inliner.check_inlineable
+    handler = convert_frame.CatchErrorsWrapper
+    inliner = tracing.InliningInstructionTranslator
+    handle = handler.__call__
+    check_inlineable = inliner.check_inlineable
     is_skipped = trace_rules.check
     _skip_frame(convert_frame, True)  # Its names depend on the version, so check them by a call.
 
@@ -252,7 +261,8 @@ def apply_dynamo_rules(convert_frame: Any, rules: DynamoRules) -> None:
         except unsupported as error:
             if not hasattr(error, "hpc_dl_refusal"):
                 raise
-            reason, calls = error.hpc_dl_refusal, "".join(error.real_stack.format())
+            reason = error.hpc_dl_refusal
+            calls = "".join(error.real_stack.format())
         raise UnsupportedError(f"{reason}. The compiled code is:\n{calls.rstrip()}")
 
     def check_call(function: Any) -> Any:
@@ -269,7 +279,8 @@ def apply_dynamo_rules(convert_frame: Any, rules: DynamoRules) -> None:
         is_ours = isinstance(code, CodeType) and rules.excludes(code)
         return is_ours or is_skipped(function, *arguments, **options)
 
-    handler.__call__, trace_rules.check = handle_frame, check_function
+    handler.__call__ = handle_frame
+    trace_rules.check = check_function
     inliner.check_inlineable = staticmethod(check_call)
 
 
@@ -279,9 +290,8 @@ def _skip_frame(convert_frame: Any, recursively: bool) -> Any:
         frames = sys.modules["torch"]._C._dynamo.eval_frame
         return frames.skip_code_recursive_flag if recursively else None
     action = convert_frame.FrameAction
-    strategy = convert_frame.FrameExecStrategy(
-        action.SKIP, action.SKIP if recursively else action.DEFAULT
-    )
+    for_callees = action.SKIP if recursively else action.DEFAULT
+    strategy = convert_frame.FrameExecStrategy(action.SKIP, for_callees)
     return convert_frame.ConvertFrameReturn(frame_exec_strategy=strategy)
 
 

@@ -53,7 +53,9 @@ def peak_flops() -> float | None:
         return given * 1e12
     cuda = getattr(sys.modules.get("torch"), "cuda", None)
     # A node's GPUs are identical, and reading a name creates no context on that device.
-    return peak_of(cuda.get_device_name(0)) if cuda and cuda.is_initialized() else None
+    if cuda and cuda.is_initialized():
+        return peak_of(cuda.get_device_name(0))
+    return None
 
 
 def positive_variable(name: str) -> float | None:

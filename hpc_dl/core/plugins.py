@@ -42,9 +42,13 @@ class Registry(Generic[T]):
         rank_label: Callable[[], str],
         check: Callable[[str, type[T]], None] = lambda name, found: None,
     ) -> None:
-        self._base, self._package, self._built_in = base, package, built_in
-        self._group, self._kind = group, kind
-        self._rank_label, self._check = rank_label, check
+        self._base = base
+        self._package = package
+        self._built_in = built_in
+        self._group = group
+        self._kind = kind
+        self._rank_label = rank_label
+        self._check = check
 
     def names(self) -> list[str]:
         """Return all names, the built-in ones first."""
@@ -96,12 +100,13 @@ class Registry(Generic[T]):
                     other = found[entry.name]
                     raise ValueError(f"{other.__module__}.{other.__qualname__} has that name, too")
             except Exception as error:
+                provider = entry.dist.name if entry.dist is not None else entry.value
                 logging.getLogger(self._package).log(
                     level,
                     "the %s %r of %s is not available: %s: %s",
                     self._base.__name__.lower(),
                     entry.name,
-                    entry.dist.name if entry.dist is not None else entry.value,
+                    provider,
                     type(error).__name__,
                     error,
                 )

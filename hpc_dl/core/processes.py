@@ -59,7 +59,9 @@ def start_time(pid: int) -> int | None:
     Unlike the PID alone, this distinguishes the process from a later one that reuses its PID.
     """
     fields = stat_fields(pid)
-    return int(fields[19]) if fields and fields[0] not in "ZX" else None
+    if fields and fields[0] not in "ZX":
+        return int(fields[19])
+    return None
 
 
 def find_ancestor(name: str) -> int:

@@ -61,7 +61,9 @@ def cores(root: Path = _ROOT) -> int:
     granted += [_share(quota, period) for quota, period in zip(quotas, periods, strict=False)]
     least = min(granted, default=math.inf)
     allowed = len(os.sched_getaffinity(0))
-    return max(1, min(allowed, math.ceil(least) if math.isfinite(least) else allowed))
+    if math.isfinite(least):
+        allowed = min(allowed, math.ceil(least))
+    return max(1, allowed)
 
 
 def _share(quota: str = "", period: str = "", *_: str) -> float:

@@ -23,7 +23,8 @@ T = TypeVar("T")
 #: the ten minutes after which NCCL's watchdog ends the ranks that wait for this one.
 RETRY_SECONDS = 120.0
 #: The pause doubles from the first value to the second, so a fault costs about 20 attempts.
-_FIRST_PAUSE, _LONGEST_PAUSE = 0.25, 10.0
+_FIRST_PAUSE = 0.25
+_LONGEST_PAUSE = 10.0
 #: Errors that may pass: those of a failover, an evicted Lustre client (ESHUTDOWN), a restarted FUSE
 #: daemon (ENOTCONN), a soft NFS mount or an unreachable BeeGFS server (ECOMM and EREMOTEIO, which
 #: only Linux has), and a lack of space that others may free.

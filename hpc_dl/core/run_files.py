@@ -5,18 +5,26 @@ supervisor imports this module under Python 3.6.
 """
 
 # In the run directory:
-#: How the last start has ended, the restarts so far, and the checkpoints that rank 0 has saved.
-ENDING, RESTARTS, SAVES = "end.json", "restarts.jsonl", "saves.jsonl"
+#: How the last start has ended.
+ENDING = "end.json"
+#: The restarts so far.
+RESTARTS = "restarts.jsonl"
+#: The checkpoints that rank 0 has saved.
+SAVES = "saves.jsonl"
 #: The monitor's records of hangs, and of the last out-of-memory kill.
-HANGS, OOM_KILL = "health/hangs.jsonl", "health/out-of-memory.json"
+HANGS = "health/hangs.jsonl"
+OOM_KILL = "health/out-of-memory.json"
 
 # In its directory `slurm`:
 #: Rank 0's word on how the script has ended.
 OUTCOME = "outcome"
 #: The exit code of the first rank that has failed, as a symbolic link, and its report.
-FAILURE, ERROR = "failure", "error"
-#: The nodes that have failed, and the stragglers.
-EXCLUDED, SLOW = "excluded", "slow"
+FAILURE = "failure"
+ERROR = "error"
+#: The nodes that have failed.
+EXCLUDED = "excluded"
+#: The stragglers.
+SLOW = "slow"
 #: The nodes of a start that the supervisor has not judged yet.
 NODES = "nodes"
 #: The directory for the marker files of the current start.
@@ -29,8 +37,10 @@ STOP = "stop"
 CANCEL = "cancel"
 #: Rank 0's script has no handler for a stop request.
 UNHANDLED = "unhandled"
-#: A program of a shell script has saved, or a script has exited, on a stop request.
-SAVED, STOPPED = "saved", "stopped"
+#: A program of a shell script has saved on a stop request.
+SAVED = "saved"
+#: A script has exited on a stop request.
+STOPPED = "stopped"
 #: Rank 0 was started by srun, whose exit code is reliable.
 BY_SRUN = "srun"
 #: Rank 0 cannot tell whether its script has received a signal.

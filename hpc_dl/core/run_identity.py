@@ -72,15 +72,18 @@ def current_author() -> Author:
         array_task = f"{os.environ['SLURM_ARRAY_JOB_ID']}_{os.environ.get('SLURM_ARRAY_TASK_ID')}"
     if not (run := os.environ.get(RUN_DIR)):
         return Author(command=command, array_task=array_task)
-    run, submitted = os.path.abspath(run), ""
+    run = os.path.abspath(run)
+    submitted = ""
     identity, record = _identify(Path(run))
     # `hpc-dl launch` may run any command in the directory of a submitted run.
     if SUPERVISOR in os.environ:
         with suppress(KeyError, TypeError, ValueError):
             script, *arguments = record["command"]
-            task, variables = current_task(), dict(record["settings"]["environment"])
+            task = current_task()
+            variables = dict(record["settings"]["environment"])
             variables.pop(CONTINUE_FROM, None)
-            words = [os.path.normpath(script), *arguments, task.settings if task else ""]
+            settings = task.settings if task else ""
+            words = [os.path.normpath(script), *arguments, settings]
             text = json.dumps([" ".join(words).split(), variables], sort_keys=True)
             submitted = hashlib.sha256(text.encode()).hexdigest()[:16]
     return Author(run, identity, command, submitted, array_task)
@@ -103,13 +106,17 @@ def was_submitted_before(moment: str) -> bool:
 
 def _identify(run: Path) -> tuple[str, Mapping[str, Any]]:
     """Return the ID of a run or of an array's task, and its submission if it has one."""
-    record, task = read_object(run / SUBMIT), ""
+    record = read_object(run / SUBMIT)
+    task = ""
     if not record and run.name.isdigit():
         array = read_object(run.parent / SUBMIT)
         if array.get("template") == "array":
-            record, task = array, f"/{run.name}"
+            record = array
+            task = f"/{run.name}"
     identity = record.get("run_id")
-    return (f"{identity}{task}" if identity else os.path.realpath(run)), record
+    if identity:
+        return f"{identity}{task}", record
+    return os.path.realpath(run), record
 
 
 def read_object(path: Path) -> Mapping[str, Any]:
@@ -150,7 +157,9 @@ def named_path(argument: str) -> str:
     ('runs/a', 'runs/lr=1', 'runs/lr=1')
     """
     name, equals, value = argument.partition("=")
-    return value if equals and "/" not in name else argument
+    if equals and "/" not in name:
+        return value
+    return argument
 
 
 def may_continue(path: Path, author: Author, this: Author) -> bool:

@@ -13,7 +13,8 @@ IGNORE_SIZE_LIMITS = "HPC_DL_IGNORE_SIZE_LIMITS"
 #: In each rank, a large all-reduce over ``tcp`` needs two sockets and a thread per remote node.
 MAX_TCP_NODES = 256
 #: One process runs an ``srun`` for each node of an elastic job, and is connected to each rank.
-MAX_ELASTIC_NODES, MAX_ELASTIC_RANKS = 1024, 8192
+MAX_ELASTIC_NODES = 1024
+MAX_ELASTIC_RANKS = 8192
 #: Each parameter server handles the messages of all workers in one thread.
 MAX_SERVER_WORKERS = 512
 
@@ -38,12 +39,13 @@ def exceed_limit(
 def check_tcp(nodes: int, quiet: bool = False) -> None:
     """Check the node count of a ``tcp`` job. With ``quiet``, another rank logs any warning."""
     if nodes > MAX_TCP_NODES:
+        warn = None if quiet else log.warning
         exceed_limit(
             f"the communicator 'tcp' supports at most {MAX_TCP_NODES} nodes, and this job has "
             f"{nodes}. Use fewer nodes, or run without --elastic and --servers, which lets the "
             "job use MPI or NCCL. Elastic PyTorch jobs on GPUs use NCCL, and support "
             f"{MAX_ELASTIC_NODES} nodes",
-            None if quiet else log.warning,
+            warn,
         )
 
 
@@ -62,8 +64,9 @@ def check_elastic(ranks: int, nodes: int, warn: Callable[[str], object] = log.wa
 def check_servers(workers: int, quiet: bool = False) -> None:
     """Check the worker count of parameter servers. With ``quiet``, another process warns."""
     if workers > MAX_SERVER_WORKERS:
+        warn = None if quiet else log.warning
         exceed_limit(
             f"parameter servers support at most {MAX_SERVER_WORKERS} workers, and this job has "
             f"{workers}. Use the default all-reduce, or strategy='local_sgd' to communicate less",
-            None if quiet else log.warning,
+            warn,
         )

@@ -60,7 +60,9 @@ class EventLog:
         self.events: list[Event] = []
         self.left_out = 0
         """Number of dropped events."""
-        self._most, self._mark_steps, self._steps = most, mark_steps, 0
+        self._most = most
+        self._mark_steps = mark_steps
+        self._steps = 0
 
     def add(self, name: str, begin: float, end: float | None = None, thread: str = "") -> None:
         """Record an event.
@@ -91,9 +93,11 @@ T = TypeVar("T")
 #: The phases of a step, in the order used by tables and files.
 PARTS = ("data", "compute", "reduction", "waiting", "checkpoint")
 #: Maximum numbers of prefetched batches and of agreements per step that are tracked.
-MOST_AHEAD, MOST_AGREEMENTS = 1024, 4096
+MOST_AHEAD = 1024
+MOST_AGREEMENTS = 4096
 #: The sources of step counts other than optimizers: gradient reductions, and ``hvd.report``.
-REDUCTION, REPORT = "reduction", "report"
+REDUCTION = "reduction"
+REPORT = "report"
 #: The number of recent saves and restores that are remembered.
 MOST_SAVES = 128
 
@@ -128,7 +132,9 @@ class StepClock:
     """Accumulates this rank's step time breakdown, at a cost of a few microseconds per step."""
 
     def __init__(self) -> None:
-        self.data = self.checkpoint = self.reduction = 0.0
+        self.data = 0.0
+        self.checkpoint = 0.0
+        self.reduction = 0.0
         """Seconds spent in this phase since the end of the last step."""
         self._measuring = 0.0
         self._steps = 0
@@ -202,12 +208,20 @@ class StepClock:
         Args:
             began: When the backward pass ended, by ``time.perf_counter``.
         """
-        now, ended, self._ended = time.perf_counter(), self._ended, None
-        data, self.data = self.data, 0.0
-        checkpoint, self.checkpoint = self.checkpoint, 0.0
-        reduction, self.reduction = self.reduction, 0.0
-        measuring, self._measuring = self._measuring, 0.0
-        self._ended, ready, waiting = now, 0.0, 0.0
+        now = time.perf_counter()
+        ended = self._ended
+        self._ended = None
+        data = self.data
+        self.data = 0.0
+        checkpoint = self.checkpoint
+        self.checkpoint = 0.0
+        reduction = self.reduction
+        self.reduction = 0.0
+        measuring = self._measuring
+        self._measuring = 0.0
+        self._ended = now
+        ready = 0.0
+        waiting = 0.0
         with suppress(IndexError):
             ready = self._batches.popleft()
         with suppress(IndexError):
@@ -271,7 +285,8 @@ class StepClock:
     @contextmanager
     def saving(self) -> Iterator[None]:
         """Count the enclosed block as ``checkpoint``. Blocks may be nested."""
-        before, begin = self.checkpoint, time.perf_counter()
+        before = self.checkpoint
+        begin = time.perf_counter()
         try:
             yield
         finally:
@@ -317,7 +332,8 @@ def timed(loader: Iterable[T]) -> Iterator[T]:
             yield batch
         return
     while True:
-        before, begin = clock.data, time.perf_counter()
+        before = clock.data
+        begin = time.perf_counter()
         try:
             batch = next(iterator)
         except StopIteration:

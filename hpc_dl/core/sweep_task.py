@@ -17,7 +17,8 @@ from hpc_dl.core.retries import retry
 from hpc_dl.errors import CheckpointError
 
 #: The task's run directory, and its values of the grid. The job script sets both.
-TASK, TASK_SETTINGS = "HPC_DL_TASK", "HPC_DL_TASK_SETTINGS"
+TASK = "HPC_DL_TASK"
+TASK_SETTINGS = "HPC_DL_TASK_SETTINGS"
 #: Files and directories that the tasks share on purpose, separated by colons.
 SHARED_PATHS = "HPC_DL_SHARED_PATHS"
 

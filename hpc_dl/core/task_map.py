@@ -18,8 +18,10 @@ from hpc_dl.core.programs import program_output
 #: The start of the header of PALS's apinfo file: its version and size, and then the item size,
 #: offset and length of the lists of network profiles, commands, ranks and nodes.
 _APINFO_HEADER = struct.Struct("iN" + 4 * "NNi")
-#: A rank's local rank, command and node; and a node's number and name.
-_APINFO_RANK, _APINFO_NODE = struct.Struct("iii"), struct.Struct("i64s")
+#: A rank's local rank, command and node.
+_APINFO_RANK = struct.Struct("iii")
+#: A node's number and name.
+_APINFO_NODE = struct.Struct("i64s")
 
 
 class TaskMap(NamedTuple):
@@ -68,7 +70,9 @@ def _ask_flux(job: str, folder: str) -> TaskMap | None:
         for rank in range(int(first), int(last or first) + 1)
     }
     names = [name for name, _ in lines]
-    return TaskMap(names, [nodes[rank] for rank in sorted(nodes)]) if nodes else None
+    if nodes:
+        return TaskMap(names, [nodes[rank] for rank in sorted(nodes)])
+    return None
 
 
 @functools.cache
@@ -89,7 +93,9 @@ def _read_apinfo(path: str) -> TaskMap | None:
     # A later version of the format would fail this check.
     used = {node for *_, node in ranks}
     is_valid = names and all(names) and used == set(range(len(names)))
-    return TaskMap(names, [node for *_, node in ranks]) if is_valid else None
+    if is_valid:
+        return TaskMap(names, [node for *_, node in ranks])
+    return None
 
 
 def allocated_slots(environ: Mapping[str, str]) -> dict[str, int]:

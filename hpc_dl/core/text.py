@@ -10,7 +10,10 @@ def plural(count: int, noun: str) -> str:
     ('1 file', '1,200 files', '2 classes')
     """
     if count != 1:
-        noun += "es" if noun.endswith("s") else "s"
+        if noun.endswith("s"):
+            noun += "es"
+        else:
+            noun += "s"
     return f"{count:,} {noun}"
 
 
@@ -40,7 +43,9 @@ def list_ranks(ranks: Sequence[int], limit: int | None = None) -> str:
     >>> list_ranks([3]), list_ranks([0, 1]), list_ranks(range(100), limit=2)
     ('rank 3', 'ranks 0, 1', 'ranks 0, 1 and 98 more')
     """
-    shown = shortened(ranks, len(ranks) if limit is None else limit)
+    if limit is None:
+        limit = len(ranks)
+    shown = shortened(ranks, limit)
     return f"rank {shown}" if len(ranks) == 1 else f"ranks {shown}"
 
 
@@ -56,4 +61,10 @@ def ranges(numbers: Iterable[int]) -> list[str]:
             runs[-1][1] = number
         else:
             runs.append([number, number])
-    return [str(first) if first == last else f"{first}-{last}" for first, last in runs]
+    texts = []
+    for first, last in runs:
+        if first == last:
+            texts.append(str(first))
+        else:
+            texts.append(f"{first}-{last}")
+    return texts

@@ -112,7 +112,8 @@ class Observations:
     """What the hooks have seen of the script, in addition to what they tell the step clock."""
 
     def __init__(self) -> None:
-        self.steps = self.batches = 0
+        self.steps = 0
+        self.batches = 0
         """The numbers of optimizer steps and of ``DataLoader`` batches, on all threads."""
         self.has_compiled_step = False
         """Set by an optimizer step under ``torch.compile``, which cannot be counted."""
@@ -161,7 +162,8 @@ class Observations:
 
 
 class _ThreadState(threading.local):
-    in_checkpoint = in_callback = False
+    in_checkpoint = False
+    in_callback = False
 
 
 observed = Observations()
@@ -345,7 +347,8 @@ def _hook_torch(torch: Any) -> None:
     def after_step(optimizer: object, *_: object) -> None:
         if is_compiling():
             # Dynamo replays a constant assignment without a graph break or a guard.
-            observed.has_compiled_step = observed.has_uncounted_steps = True
+            observed.has_compiled_step = True
+            observed.has_uncounted_steps = True
             return
         key = id(optimizer)
         if key not in uncounted:
@@ -384,7 +387,8 @@ def _hook_torch(torch: Any) -> None:
 def _hook_loaders(module: Any) -> None:
     @contextmanager
     def starting(*_: object, **__: object) -> Iterator[None]:
-        before, begin = clock.data, time.perf_counter()
+        before = clock.data
+        begin = time.perf_counter()
         try:
             yield
         finally:
@@ -393,7 +397,8 @@ def _hook_loaders(module: Any) -> None:
 
     @contextmanager
     def fetching(kind: type, iterator: Any) -> Iterator[None]:
-        before, begin = clock.data, time.perf_counter()
+        before = clock.data
+        begin = time.perf_counter()
         try:
             yield
         finally:
@@ -450,20 +455,25 @@ def _batch_size(batches: object, kind: type) -> int:
     if not hasattr(batches, "batch_size"):  # Accelerate wraps the sampler when it resumes.
         batches = getattr(batches, "batch_sampler", None)
     size = getattr(batches, "batch_size", None)
-    return size if isinstance(batches, kind) and isinstance(size, int) else 0
+    if isinstance(batches, kind) and isinstance(size, int):
+        return size
+    return 0
 
 
 @contextmanager
 def _checkpoint_io(action: Action, path: str = "") -> Iterator[None]:
     """Attribute the enclosed file operations to a checkpoint, after reporting ``path``, if any."""
-    was_inside, _thread.in_checkpoint = _thread.in_checkpoint, True
+    was_inside = _thread.in_checkpoint
+    _thread.in_checkpoint = True
     try:
         if path:
             _report(action, path)
         if path and action == "read" and observed.is_starting and on_training_thread():
             with suppress(OSError, ValueError):
                 observed.loaded = max(observed.loaded or 0, os.stat(path).st_mtime) or None
-        with clock.saving() if action == "write" and on_training_thread() else nullcontext():
+        is_saving = action == "write" and on_training_thread()
+        timer = clock.saving() if is_saving else nullcontext()
+        with timer:
             yield
     finally:
         _thread.in_checkpoint = was_inside
@@ -484,7 +494,10 @@ def _hook_checkpoint_functions(module: ModuleType) -> None:
         path = ""
         if known.path is not None:
             index, name = known.path
-            path = _path_of(arguments[index] if index < len(arguments) else options.get(name))
+            if index < len(arguments):
+                path = _path_of(arguments[index])
+            else:
+                path = _path_of(options.get(name))
         return _checkpoint_io(known.action, path and path + known.suffix)
 
     for known in _CHECKPOINT_FUNCTIONS[module.__name__]:
@@ -543,7 +556,9 @@ def _hook_serialization(module: Any) -> None:
                 saves[opener] = stack.pop_all()
 
     def opening_path(opener: object, name: object, mode: str = "w") -> AbstractContextManager[None]:
-        return opening(opener, "write" if "w" in mode else "read", name)
+        if "w" in mode:
+            return opening(opener, "write", name)
+        return opening(opener, "read", name)
 
     def reading(opener: object, buffer: object) -> AbstractContextManager[None]:
         return opening(opener, "read", buffer)
@@ -606,7 +621,8 @@ def _report(action: Action, path: str, source: str = "") -> None:
     if not _file_callbacks or _thread.in_callback or "__pycache__/" in path:
         return
     try:
-        path, source = os.path.abspath(path), source and os.path.abspath(source)
+        path = os.path.abspath(path)
+        source = source and os.path.abspath(source)
     except OSError:  # The working directory has been removed, so the operation will fail.
         return
     _thread.in_callback = True

@@ -84,13 +84,18 @@ class Probe:
 
     def __init__(self, link: socket.socket, monitor: int) -> None:
         global is_active
-        self.monitor, self.thread = monitor, 0
-        self._link, self._process = link, os.getpid()
+        self.monitor = monitor
+        self.thread = 0
+        self._link = link
+        self._process = os.getpid()
         self._main = _thread.get_ident()
         self._main_clock = time.pthread_getcpuclockid(self._main)
         #: Held while the thread works, so that the interpreter does not exit meanwhile.
         self._busy = _thread.allocate_lock()
-        self._ticks, self._count, self._position, self._was_waiting = 0, 0, 0, False
+        self._ticks = 0
+        self._count = 0
+        self._position = 0
+        self._was_waiting = False
         # If this fails, the link must be freed: an open but silent one looks like a held GIL.
         start_hidden(self._run, DUMP_SIGNAL)
         is_active = True
@@ -135,7 +140,10 @@ class Probe:
                 return
             missed = 0
             with self._busy:
-                self._send({"details": self._details()} if request == b"d" else self._sample())
+                if request == b"d":
+                    self._send({"details": self._details()})
+                else:
+                    self._send(self._sample())
 
     def _send(self, message: dict[str, Any]) -> None:
         self._link.settimeout(ABANDON_TICKS * TICK)
@@ -160,7 +168,8 @@ class Probe:
             message["main"] = self._sample_main_thread()
         else:
             self._was_waiting = False
-        self._count = message["count"] = count
+        self._count = count
+        message["count"] = count
         return message
 
     def _sample_main_thread(self) -> dict[str, Any]:
@@ -170,7 +179,8 @@ class Probe:
         files = (frame.f_code.co_filename for found in chains.values() for frame in found)
         stack = [_describe(frame) for frame in chain]
         position = hash(tuple((id(frame.f_code), frame.f_lasti) for frame in chain))
-        moved, self._position = position != self._position, position
+        moved = position != self._position
+        self._position = position
         in_flight = bool(collectives.own_call()) or frames.has_backend_call(files)
         # The script may compute while another thread serves an asynchronous collective.
         waiting = bool(frames.communication_call(stack)) or (
@@ -179,7 +189,8 @@ class Probe:
         called = len(frames.library_part(stack))
         # Without counters, many short calls from one line would look like a single long call.
         is_new = waiting and called > 0 and is_first_sight(chain[called - 1])
-        called_again, self._was_waiting = is_new and self._was_waiting, waiting
+        called_again = is_new and self._was_waiting
+        self._was_waiting = waiting
         if stack and "/tensorflow/" in stack[0].file:  # It has no hook for the steps of a graph.
             called_again |= is_first_sight(chain[0])
         accelerator, allocations = _accelerator()

@@ -86,7 +86,8 @@ def main(arguments: Sequence[str]) -> None:
     control: socket.socket | None = None
     launcher_stderr = None
     error: BaseException | None = None
-    process, earlier_kills = os.getpid(), oom_kills()
+    process = os.getpid()
+    earlier_kills = oom_kills()
     batch = outcome.take_path(os.environ)
     record = None if batch is None else outcome.RankRecord(batch, os.environ)
     speaks_for_job = False
@@ -341,7 +342,8 @@ def _connect_to_launcher(
         redirected["stderr"] = 2
     # Use pipes, because /dev/stdout cannot be opened if it is a socket.
     pipes = [os.pipe() for _ in redirected]
-    handshake = Handshake(rank, os.getpid(), tuple(redirected), os.getppid() if keeper_link else 0)
+    keeper_pid = os.getppid() if keeper_link else 0
+    handshake = Handshake(rank, os.getpid(), tuple(redirected), keeper_pid)
     # Send this before any output, so that signals reach every rank that the user has seen print.
     socket.send_fds(control, [protocol.encode(handshake)], [reading for reading, _ in pipes])
     for descriptor, (reading, writing) in zip(redirected.values(), pipes, strict=True):

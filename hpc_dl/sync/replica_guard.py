@@ -52,7 +52,9 @@ class ReplicaGuard:
         """
         self._unwrapped = unwrapped
         self._count = count or functools.partial(next, itertools.count(1))
-        self._comm, self._named, self._none_joined = comm, named, none_joined
+        self._comm = comm
+        self._named = named
+        self._none_joined = none_joined
         self._enabled = enabled and not stays_alone(comm)
 
     def after_step(self) -> int:
@@ -118,7 +120,8 @@ def check_replicas(
 
 def hash_parameters(named: NamedArrays) -> tuple[list[str], Array]:
     """Return the parameters' names, and an int64 array of their xxh3 hashes."""
-    names, hashes = [], []
+    names = []
+    hashes = []
     for name, array in named:
         data = np.ascontiguousarray(array).reshape(-1).view(np.uint8)
         names.append(name)

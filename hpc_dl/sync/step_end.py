@@ -33,7 +33,10 @@ class StepMeter:
 
     def __init__(self, device: Any = None):
         """Time the work on ``device``, a ``torch.device``; None stands for the host."""
-        self._device = device if device is not None and has_streams(device) else None
+        if device is not None and has_streams(device):
+            self._device = device
+        else:
+            self._device = None
         self._first: Any = None
         self._backward: Any = None
 
@@ -48,12 +51,16 @@ class StepMeter:
 
     def end_reduction(self) -> StepPhases:
         """Return the phases of the step, whose gradients are now reduced."""
-        first, backward, end = self._first or self._backward, self._backward, self._mark()
-        self._first = self._backward = None
+        first = self._first or self._backward
+        backward = self._backward
+        end = self._mark()
+        self._first = None
+        self._backward = None
         if self._device is None:
             return StepPhases(first, backward, end - backward)
         end.synchronize()
-        now, waited = time.perf_counter(), backward.elapsed_time(end) / 1e3
+        now = time.perf_counter()
+        waited = backward.elapsed_time(end) / 1e3
         return StepPhases(now - first.elapsed_time(end) / 1e3, now - waited, waited)
 
     def _mark(self) -> Any:
@@ -74,7 +81,8 @@ class StepEnd:
         Args:
             records: Whether ``HPC_DL_MEASURE_STEPS`` applies to these steps.
         """
-        self._group, self._compression = group, compression
+        self._group = group
+        self._compression = compression
         self._recorder = None
         if records and MEASURE_STEPS in os.environ:
             from hpc_dl.sync.auto.step_recorder import StepRecorder
@@ -121,9 +129,13 @@ class StepEnd:
             Whether ``compression="auto"`` has changed the policy, so that the caller must detach
             its reducers and create new ones.
         """
-        meter, self._meter = self._meter, None
+        meter = self._meter
+        self._meter = None
         # Loading a choice of ``auto`` may have ended the measurement in the middle of a step.
-        phases = meter.end_reduction() if meter is not None and self.is_measuring else None
+        if meter is not None and self.is_measuring:
+            phases = meter.end_reduction()
+        else:
+            phases = None
         if began is not None:
             end_step(self._group, began, device)
         if flush is not None and self._compression.has_pending_residuals:

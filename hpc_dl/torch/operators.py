@@ -50,7 +50,10 @@ def allreduce(
     shapes: shared.Shapes | None = None,
 ) -> Tensor:
     """All-reduce a copy of a tensor."""
-    packed = [n for shape in shapes for n in (len(shape), *shape)] if shapes else None
+    if shapes:
+        packed = [n for shape in shapes for n in (len(shape), *shape)]
+    else:
+        packed = None
     result: Tensor = ops.allreduce(
         tensor, op.value, *factors, name, process_set.process_set_id, packed
     )
@@ -96,7 +99,8 @@ def reducescatter(
     tensor: Tensor, op: Op, factors: ScaleFactors, name: str | None, process_set: ProcessSet
 ) -> Tensor:
     """Reduce a tensor, and return this rank's rows."""
-    size, rank = process_set.size(), process_set.rank()
+    size = process_set.size()
+    rank = process_set.rank()
     rows = (tensor.shape[0] + size - 1 - rank) // size if tensor.ndim else 0
     result: Tensor = ops.reducescatter(
         tensor, op.value, *factors, rows, size, name, process_set.process_set_id
@@ -176,7 +180,8 @@ def _reducescatter(
     name: str | None,
     set_id: int | None,
 ) -> Tensor:
-    factors, process_set = ScaleFactors(before, after), process_set_by_id(set_id)
+    factors = ScaleFactors(before, after)
+    process_set = process_set_by_id(set_id)
     part: Tensor = shared.reducescatter_start(
         tensor.detach(), Op(op), factors, name, process_set
     ).wait()
@@ -216,13 +221,15 @@ def _fake_rows(collective: str, tensor: Tensor, counts: Tensor, rows: int, *_: o
 def _remember(ctx: Any, inputs: Sequence[Any], output: Any) -> None:
     """Keep the input's length, the counts of rows if there are any, and the other options."""
     tensor, *options = inputs
-    ctx.rows, ctx.inputs = tensor.shape[0] if tensor.ndim else 0, len(inputs)
+    ctx.rows = tensor.shape[0] if tensor.ndim else 0
+    ctx.inputs = len(inputs)
     ctx.options = [option for option in options if not isinstance(option, Tensor)]
     ctx.save_for_backward(*(option for option in options if isinstance(option, Tensor)))
 
 
 def _remember_allreduce(ctx: Any, inputs: Sequence[Any], output: Any) -> None:
-    ctx.inputs, ctx.options = len(inputs), inputs[1:]
+    ctx.inputs = len(inputs)
+    ctx.options = inputs[1:]
     if Op(inputs[1]) in NONLINEAR:
         ctx.save_for_backward(inputs[0], output)
 

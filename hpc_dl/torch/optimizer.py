@@ -188,14 +188,18 @@ def DistributedOptimizer(  # noqa: N802  (Horovod's name)
         compressor = compatible_compression(traits_of(optimizer), compressor)
     options = options._replace(compression=compressor)
 
-    sharded, division = None, list[type]()
+    sharded = None
+    division = list[type]()
     if shard is not None:
         from hpc_dl.torch.zero import ShardedOptimizer, WholeOptimizer, sharded_parameters
 
         for other in synchronizers_of(named):
             other.wait_for_weights()  # Sharding moves them.
         sharded = sharded_parameters(optimizer, named, options, shard)
-        division = [ShardedOptimizer if sharded else WholeOptimizer]
+        if sharded:
+            division = [ShardedOptimizer]
+        else:
+            division = [WholeOptimizer]
     wrapped: WrappedOptimizer = with_mixins(optimizer, _Distributed, *division)
     if sharded is not None:
         wrapped._sharded = sharded
@@ -256,7 +260,8 @@ def _apply_strategy(
     from hpc_dl.strategies.session import check_allreduce_options
     from hpc_dl.torch.strategies import wrap_with_strategy
 
-    chosen, compressor = make(strategy), options.compression
+    chosen = make(strategy)
+    compressor = options.compression
     if chosen == AllReduce():
         return None
     check_allreduce_options(chosen, options)
@@ -323,7 +328,8 @@ class _Distributed(SharedParamGroups):
             return loss
 
         def combine(loss: torch.Tensor) -> torch.Tensor:
-            weighted, options = self._synchronizer.weighted(loss), self._synchronizer.options
+            weighted = self._synchronizer.weighted(loss)
+            options = self._synchronizer.options
             # A line search needs the loss of which the reduced gradients are the derivative.
             op = Op.SUM if options.op is Op.SUM else Op.AVERAGE
             return allreduce(weighted, op=op, process_set=options.process_set)
@@ -420,7 +426,8 @@ class _Distributed(SharedParamGroups):
 
     def _load_momentum(self) -> None:
         """Initialize a fresh compression state from the momentum in the optimizer's state."""
-        buckets, one_bit = self._synchronizer.buckets, as_one_bit(self)
+        buckets = self._synchronizer.buckets
+        one_bit = as_one_bit(self)
         if one_bit is not None and buckets is not None and buckets.is_new:
             momenta = [(name, one_bit.momentum(p)) for name, p in self._synchronizer.named]
             buckets.begin_from(
@@ -488,7 +495,10 @@ class _Distributed(SharedParamGroups):
         op = self._synchronizer.options.op
         if len(states) != size:
             states = [self.select_rank_state(state) for state in states]
-        self.load_compression_state({} if differ else state_of_rank(states, rank, size, op))
+        if differ:
+            self.load_compression_state({})
+        else:
+            self.load_compression_state(state_of_rank(states, rank, size, op))
 
     def __deepcopy__(self, memo: dict[int, Any]) -> "_Distributed":
         """Return an independent copy of the optimizer. This is not collective until it is used.
@@ -578,11 +588,12 @@ def traits_of(optimizer: torch.optim.Optimizer) -> "OptimizerTraits":
 
     one_bit = as_one_bit(optimizer)
     shared = None if one_bit is None else one_bit.policy()
+    shared_momentum = shared.rules[0].scheme.shared_momentum if shared is not None else 0.0
     return compatibility.OptimizerTraits(
         type(optimizer).__name__,
         compatibility.family_of(kind.__name__ for kind in type(optimizer).__mro__),
         max(float(group.get("momentum") or 0) for group in optimizer.param_groups),
-        shared.rules[0].scheme.shared_momentum if shared is not None else 0.0,
+        shared_momentum,
     )
 
 

@@ -287,7 +287,8 @@ class ParkedCalls:
         callers = self._callers.pop(call_hash).ranks()
         parked = self._own.get(call_hash)
         if len(callers) < self.comm.size:
-            self._group.include_joined(None if parked is None else parked.call, int(callers[0]))
+            parked_call = None if parked is None else parked.call
+            self._group.include_joined(parked_call, int(callers[0]))
         if parked is not None:
             self._own_names.discard((parked.call.what, parked.call.name))
             parked.run()

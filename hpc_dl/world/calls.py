@@ -85,12 +85,21 @@ class CallSignature(NamedTuple):
         """Describe the call in an error message."""
         parts = [f"{self.what} {self.name!r}"]
         if self.dtype:
-            shape = ", ".join("any" if n is None else str(n) for n in self.shape)
+            lengths = []
+            for length in self.shape:
+                if length is None:
+                    lengths.append("any")
+                else:
+                    lengths.append(str(length))
+            shape = ", ".join(lengths)
             parts.append(f"shape ({shape}) {self.dtype}")
         if self.packed:
             parts.append(f"packed of shapes {self.packed}")
         if self.op:
-            parts.append(f"op {self.op}" + (f" scale {self.scale:g}" if self.scale != 1 else ""))
+            op = f"op {self.op}"
+            if self.scale != 1:
+                op += f" scale {self.scale:g}"
+            parts.append(op)
         if self.what == "broadcast":
             parts.append(f"root {self.root}")
         if self.state:
@@ -204,12 +213,14 @@ class CallOrder:
             self.restart()
             return
         if self._learning is None:
-            self._anchor, self.position = (call.what, _COUNTER.sub("", call.name), call.shape), 0
+            self._anchor = (call.what, _COUNTER.sub("", call.name), call.shape)
+            self.position = 0
             return
         if len(self._expected) >= MOST_POSITIONS:
             self._expected.clear()
         self._expected[self._anchor, self.position] = self._learning
-        self.position, self._learning = self.position + 1, None
+        self.position = self.position + 1
+        self._learning = None
 
     def suspend(self, position: int) -> None:
         """Skip no agreement beyond ``position``, which the foremost rank has already reached.
@@ -223,4 +234,6 @@ class CallOrder:
 
     def restart(self) -> None:
         """Forget the position, after a mismatch or when ranks have joined."""
-        self._anchor, self.position, self._learning = None, 0, None
+        self._anchor = None
+        self.position = 0
+        self._learning = None

@@ -32,14 +32,12 @@ from hpc_dl.world.process_sets import ProcessSet, global_process_set, process_se
 
 log = logging.getLogger("hpc_dl")
 
-Average, Sum, Min, Max, Product, Adasum = (
-    Op.AVERAGE,
-    Op.SUM,
-    Op.MIN,
-    Op.MAX,
-    Op.PRODUCT,
-    Op.ADASUM,
-)
+Average = Op.AVERAGE
+Sum = Op.SUM
+Min = Op.MIN
+Max = Op.MAX
+Product = Op.PRODUCT
+Adasum = Op.ADASUM
 #: Shapes of the tensors that are fused into one flat tensor. They must match on all ranks.
 Shapes = Sequence[Sequence[int]]
 
@@ -48,7 +46,8 @@ class Handle:
     """An asynchronous collective in progress; pass it to ``poll`` or ``synchronize``."""
 
     def __init__(self, work: Work, finish: Callable[[Any], Any]):
-        self._work, self._finish = work, finish
+        self._work = work
+        self._finish = finish
         self._result: Any = None
         self._finished = False
 
@@ -102,7 +101,8 @@ def allreduce_start(
 ) -> Work:
     """Start an in-place all-reduce of a host array or a device tensor."""
     group = process_set.group()
-    comm, name = group.comm, group.name("allreduce", name)
+    comm = group.comm
+    name = group.name("allreduce", name)
     _refuse_capture(comm, "allreduce")
     if comm.size == 1:
         return group.reserve_name("allreduce", name, comm.allreduce_async(x, op, scale, name))
@@ -141,7 +141,8 @@ def _allreduce_with(
     name: str | None,
     shapes: Shapes | None,
 ) -> None:
-    comm, name = group.comm, group.name("allreduce", name)
+    comm = group.comm
+    name = group.name("allreduce", name)
     _refuse_capture(comm, "allreduce")
     if comm.size == 1:
         comm.allreduce(x, op, scale, name)
@@ -192,7 +193,8 @@ def allgather_start(x: Any, name: str | None, process_set: ProcessSet) -> Handle
 def allgather_parts_start(x: Any, name: str | None, process_set: ProcessSet) -> Work:
     """Start gathering every rank's ``x``; the result is a list of arrays or device tensors."""
     group = process_set.group()
-    comm, array = group.comm, as_buffer(x, group.comm)
+    comm = group.comm
+    array = as_buffer(x, group.comm)
     if array.ndim == 0:
         raise OptionError("allgather concatenates along dimension 0; got a scalar. Reshape to (1,)")
     call = CallSignature(
@@ -208,7 +210,8 @@ class Sender:
     """
 
     def __init__(self, comm: Communicator, root: int):
-        self._comm, self._root = comm, root
+        self._comm = comm
+        self._root = root
         self._members: tuple[int, ...] = ()
         self.is_lost = False
         """Whether the root was lost, so that the first surviving rank broadcasts instead."""
@@ -236,7 +239,8 @@ class Sender:
 def broadcast_start(x: Any, root_rank: int, name: str | None, process_set: ProcessSet) -> Work:
     """Start an in-place broadcast of a host array or a device tensor from ``root_rank``."""
     group = process_set.group()
-    root, name = root_in_set(process_set, root_rank), group.name("broadcast", name)
+    root = root_in_set(process_set, root_rank)
+    name = group.name("broadcast", name)
     call = CallSignature("broadcast", name, tuple(x.shape), _dtype(x), root=root)
     sender = Sender(group.comm, root)
     return _start(group, call, x, lambda: group.comm.broadcast(x, sender.find()), [x])
@@ -265,7 +269,8 @@ def counts_like(counts: Array, x: Any) -> Any:
 def alltoall_rows_start(x: Any, splits: Any, name: str | None, process_set: ProcessSet) -> Handle:
     """Like ``alltoall_start``, but the numbers of received rows stay a NumPy array."""
     group = process_set.group()
-    comm, array = group.comm, as_buffer(x, group.comm)
+    comm = group.comm
+    array = as_buffer(x, group.comm)
     if array.ndim == 0:
         raise OptionError("alltoall splits along dimension 0; got a scalar. Reshape to (1,)")
     rows = _splits(array, splits, comm.size)
@@ -290,7 +295,8 @@ def _splits(array: Array, splits: Any, size: int) -> Array:
                 f"{len(array)}. Pass splits=[rows for each rank]"
             )
         return np.full(size, len(array) // size)
-    given = np.asarray(host_view(splits.cpu() if is_device_tensor(splits) else splits)).reshape(-1)
+    on_host = splits.cpu() if is_device_tensor(splits) else splits
+    given = np.asarray(host_view(on_host)).reshape(-1)
     rows = given.astype(np.int64)
     whole = (rows == given).all()
     if len(rows) != size or rows.sum() != len(array) or (rows < 0).any() or not whole:
@@ -366,7 +372,8 @@ def reducescatter_start(
 ) -> Handle:
     """Start a reduce-scatter of ``x`` along dimension 0."""
     group = process_set.group()
-    comm, array = group.comm, as_buffer(x, group.comm)
+    comm = group.comm
+    array = as_buffer(x, group.comm)
     if array.ndim == 0:
         raise OptionError("reducescatter splits along dimension 0; got a scalar")
     if factors.before != 1.0:

@@ -464,7 +464,8 @@ class Group:
 
         The count is resynchronized after a ``join``, and restarts when new ranks are admitted.
         """
-        label, generation = self.name(f"counter.{what}", None), self.generation
+        label = self.name(f"counter.{what}", None)
+        generation = self.generation
 
         def count() -> int:
             nonlocal label, generation
@@ -586,7 +587,10 @@ class Group:
         if order.position:
             call = call._replace(unagreed=order.position)
         begin = time.perf_counter()
-        idle = clock.idle_timer if has_streams and call.what == "reduce" else None
+        if has_streams and call.what == "reduce":
+            idle = clock.idle_timer
+        else:
+            idle = None
         if idle is not None:
             idle.start()
         rows = self._differing_rows(row, call)
@@ -645,7 +649,8 @@ class Group:
             matches = False
         # A rank that lags behind must still skip the agreements that the others have skipped.
         if matches or is_level(rows):
-            self._joined_before = self._joined_early = set(np.flatnonzero(has_joined).tolist())
+            self._joined_before = set(np.flatnonzero(has_joined).tolist())
+            self._joined_early = self._joined_before
             if self._joined_before:
                 self.order.restart()
         if matches:
@@ -683,7 +688,9 @@ class Group:
 
     def _join_repeatable_call(self) -> int | None:
         """Like ``_join_call``, but also take part in the vote that follows each call."""
-        elastic, succeeded, last = self.elastic, True, None
+        elastic = self.elastic
+        succeeded = True
+        last = None
         assert elastic is not None
         self._joined_call = ""
         try:
@@ -712,7 +719,8 @@ class Group:
         if self._parked is not None:
             self._parked.settle(np.repeat(row, self.comm.size), None)
         last = set(range(self.comm.size)) - self._joined_early
-        self._joined_before = self._joined_early = set()
+        self._joined_before = set()
+        self._joined_early = self._joined_before
         return max(last)
 
     def _check_joinable(self, call: CallSignature) -> None:
@@ -726,7 +734,7 @@ class Group:
 
     def _take_part(self, call: CallSignature) -> None:
         """Mirror a call of the other ranks, with zeros or empty arrays."""
-        rows = tuple(0 if n is None else n for n in call.shape)
+        rows = tuple(n or 0 for n in call.shape)
         if call.what == "allreduce":
             zeros = zeros_of(rows, call.dtype)
             self.comm.allreduce(zeros, Op(call.op), call.scale)
@@ -736,7 +744,8 @@ class Group:
         elif call.what in ("reduce", "update"):
             participant = self._participant(call.name)
             if isinstance(participant, JoinedStep):
-                participant.rates, self._joined_step = call.rates, participant
+                participant.rates = call.rates
+                self._joined_step = participant
             participant.reduce_zeros()
         elif call.what == "allgather":
             self.comm.allgather(zeros_of(rows, call.dtype))

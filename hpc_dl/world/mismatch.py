@@ -22,7 +22,8 @@ def explain(
         call: This rank's call, or None if it has joined.
         waiting_rank: A rank that waits for a call that is matched by name, if there is one.
     """
-    texts = allgather_text(comm, "" if call is None else json.dumps(call))
+    own_text = "" if call is None else json.dumps(call)
+    texts = allgather_text(comm, own_text)
     calls = {rank: parse_call(text) for rank, text in enumerate(texts) if text}
     if len(set(calls.values())) == 1:
         return MismatchError(
@@ -35,7 +36,12 @@ def explain(
     two = calls[other]
     both = f"rank {first}: {one.describe()}; rank {other}: {two.describe()}"
     if one.repeated != two.repeated:
-        again, not_again = (first, other) if one.repeated else (other, first)
+        if one.repeated:
+            again = first
+            not_again = other
+        else:
+            again = other
+            not_again = first
         return MismatchError(
             f"rank {again} has called backward() again before step(), and rank {not_again} has "
             f"not: {both}. Call it equally often on all ranks, or set backward_passes_per_step "
@@ -55,13 +61,23 @@ def explain(
             "meant to differ, pass guard=False"
         )
     if one.dtype == f"torch.{two.dtype}" or two.dtype == f"torch.{one.dtype}":
-        on_gpu, on_cpu = (first, other) if one.dtype.startswith("torch.") else (other, first)
+        if one.dtype.startswith("torch."):
+            on_gpu = first
+            on_cpu = other
+        else:
+            on_gpu = other
+            on_cpu = first
         return MismatchError(
             f"{one.what} {one.name!r} got a tensor on the GPU on rank {on_gpu}, and one on the "
             f"CPU on rank {on_cpu}. Move it with .to(hvd.device()) on all ranks, or on none"
         )
     if {one.what, two.what} == {"average", "checkpoint"}:
-        averages, reports = (first, other) if one.what == "average" else (other, first)
+        if one.what == "average":
+            averages = first
+            reports = other
+        else:
+            averages = other
+            reports = first
         return UnsupportedError(
             f"rank {reports} is in a call of the Checkpointer, while rank {averages} averages "
             "the weights for its strategy, as in optimizer.finish(). Checkpointer.step() after "
@@ -76,7 +92,10 @@ def explain(
     where = f"Rank {odd} is the odd one, at {lines[odd]}"
     if counts[one] == counts[two]:
         where = f"Rank {first} is at {lines[first]}, and rank {other} at {lines[other]}"
-    awaited = calls[odd if waiting_rank is None else waiting_rank]
+    if waiting_rank is None:
+        awaited = calls[odd]
+    else:
+        awaited = calls[waiting_rank]
     missing = [rank for rank, made in calls.items() if not made.has_name_of(awaited)]
     remedy = ""
     if missing:

@@ -43,7 +43,9 @@ STAGE_BYTES_BETWEEN_NODES = 16 << 20
 _LATE_RANK_SLEEP = 1e-3
 
 # Attribute lookups are a measurable part of a small sum.
-_SUM, _IN_PLACE, _MPI_SUM = Op.SUM, MPI.IN_PLACE, MPI.SUM
+_SUM = Op.SUM
+_IN_PLACE = MPI.IN_PLACE
+_MPI_SUM = MPI.SUM
 
 
 class MpiCommunicator(QuickSums, ThroughHost):
@@ -75,16 +77,20 @@ class MpiCommunicator(QuickSums, ThroughHost):
         threaded = MPI.Query_thread() == MPI.THREAD_MULTIPLE
         super().__init__(comm.rank, comm.size, threaded=threaded)
         self.cuda = choose_cuda_mode(cuda)
-        self._node_size, self._algorithm = node_size, allreduce
+        self._node_size = node_size
+        self._algorithm = allreduce
         self._comm = comm.Dup()
         node = self._comm.Split_type(MPI.COMM_TYPE_SHARED, key=comm.rank)
         if node_size:
-            whole, node = node, node.Split(node.rank // node_size, node.rank)
+            whole = node
+            node = node.Split(node.rank // node_size, node.rank)
             whole.Free()
         self._node = MPI.Intracomm(node)
         self._cross = self._comm.Split(node.rank, comm.rank)
-        self.local_rank, self.local_size = node.rank, node.size
-        self.cross_rank, self.cross_size = self._cross.rank, self._cross.size
+        self.local_rank = node.rank
+        self.local_size = node.size
+        self.cross_rank = self._cross.rank
+        self.cross_size = self._cross.size
         sizes = self._allgather_into_array(np.array([node.size], np.int64))
         self.homogeneous = bool(sizes.min() == sizes.max())
         self._reduce_between_nodes = functools.partial(
@@ -97,20 +103,28 @@ class MpiCommunicator(QuickSums, ThroughHost):
         self.eager_bytes = 0 if self._one_node else pairwise.PIECE_BYTES
         """Size up to which an inter-node message is sent eagerly; 0 on a single node."""
         self._node_group = MpiNode(self._node)
+        between_nodes = None
+        stage_bytes = STAGE_BYTES
+        if not self._one_node:
+            between_nodes = self._reduce_between_nodes
+            stage_bytes = STAGE_BYTES_BETWEEN_NODES
         self._shm = NodeCollectives(
             self._node_group,
-            None if self._one_node else self._reduce_between_nodes,
+            between_nodes,
             shares=int(sizes.min()),
-            stage_bytes=STAGE_BYTES if self._one_node else STAGE_BYTES_BETWEEN_NODES,
+            stage_bytes=stage_bytes,
             lazy_staging=True,  # Gradients are in windows, so many communicators never need it.
             maps_files=False,
         )
         self._shm.agree = functools.partial(_holds_on_all, self._cross)
-        self._sum_in_node = self._shm.sum_small if self._one_node and self.size > 1 else None
+        self._sum_in_node = None
+        if self._one_node and self.size > 1:
+            self._sum_in_node = self._shm.sum_small
         self._share_arrivals()
         self._neighbours: MpiRingNeighbours | None = None
         if self._pairs is not None and threaded:
-            self.watchdog.neighbours = self._neighbours = MpiRingNeighbours(self._pairs)
+            self._neighbours = MpiRingNeighbours(self._pairs)
+            self.watchdog.neighbours = self._neighbours
 
     def _share_arrivals(self) -> None:
         """Set up the shared counters with which the watchdog finds this node's late ranks."""
@@ -159,9 +173,12 @@ class MpiCommunicator(QuickSums, ThroughHost):
     # --- the other collectives ----------------------------------------------------
 
     def _allgather(self, x: Array) -> list[Array]:
-        counts = self._allgather_into_array(np.array([len(x) if x.ndim else 1], np.int64)).ravel()
+        own_rows = len(x) if x.ndim else 1
+        counts = self._allgather_into_array(np.array([own_rows], np.int64)).ravel()
         arrays = pairwise.allgather_rows(self._comm, self._pairs, x, counts)
-        return [array.reshape(()) for array in arrays] if x.ndim == 0 else arrays
+        if x.ndim == 0:
+            return [array.reshape(()) for array in arrays]
+        return arrays
 
     def _broadcast(self, flat: Array, root: int) -> None:
         large_count.broadcast(self._comm, flat, root)
@@ -176,7 +193,8 @@ class MpiCommunicator(QuickSums, ThroughHost):
         sent[:, 1] = sent[:, 0].max()
         received = np.empty_like(sent)
         self._comm.Alltoall(sent, received)
-        counts, longest = received[:, 0], int(received[:, 1].max())
+        counts = received[:, 0]
+        longest = int(received[:, 1].max())
         return pairwise.alltoall_rows(self._comm, self._pairs, parts, counts, longest)
 
     def _alltoall_flat(self, x: Array, counts: Array) -> Array:
@@ -349,7 +367,9 @@ class MpiNode:
     """Implements ``NodeGroup`` on the MPI communicator of a node."""
 
     def __init__(self, comm: MPI.Intracomm):
-        self.rank, self.size, self._comm = comm.rank, comm.size, comm
+        self.rank = comm.rank
+        self.size = comm.size
+        self._comm = comm
 
     def broadcast(self, text: bytes) -> bytes:
         length = np.array([len(text)], np.int64)
@@ -396,7 +416,8 @@ class MpiMessage:
     """Handle of a nonblocking send or receive, which keeps its buffer alive."""
 
     def __init__(self, request: MPI.Request, flat: Array):
-        self._request, self._flat = request, flat
+        self._request = request
+        self._flat = flat
         self._status: Status | None = None
         self._error: OptionError | None = None
 
@@ -419,7 +440,8 @@ class MpiMessage:
             except MPI.Exception as error:
                 if error.Get_error_class() != MPI.ERR_TRUNCATE:
                     raise
-                source, tag = status.Get_source(), status.Get_tag()
+                source = status.Get_source()
+                tag = status.Get_tag()
                 self._error = message_too_long(self._flat.nbytes, source, tag)
         return self._status is not None or self._error is not None
 
@@ -444,10 +466,11 @@ def receive(comm: MPI.Comm, flat: Array, source: int, tag: int) -> Status:
 
 def wildcards(source: int, tag: int) -> tuple[int, int]:
     """Translate ANY to MPI's constants."""
-    return (
-        MPI.ANY_SOURCE if source == ANY else source,
-        MPI.ANY_TAG if tag == ANY else tag,
-    )
+    if source == ANY:
+        source = MPI.ANY_SOURCE
+    if tag == ANY:
+        tag = MPI.ANY_TAG
+    return source, tag
 
 
 def read_status(status: MPI.Status) -> Status:
@@ -459,8 +482,10 @@ def read_status(status: MPI.Status) -> Status:
 
 #: The tag of these messages; all-to-all and all-reduce between nodes use 0 and 1.
 _LEAVE_TAG = 2
-#: Seconds to wait for the previous rank to leave as well, and seconds between probes.
-_LEAVE_TIMEOUT, _POLL_SECONDS = 1.0, 0.001
+#: Seconds to wait for the previous rank to leave as well.
+_LEAVE_TIMEOUT = 1.0
+#: Seconds between probes during that wait.
+_POLL_SECONDS = 0.001
 
 
 class MpiRingNeighbours:

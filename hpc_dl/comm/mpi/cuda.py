@@ -43,12 +43,16 @@ def choose_cuda_mode(text: str) -> CudaMode:
 
 def mpi_is_cuda_aware() -> bool:
     """Return whether the loaded MPI library reports GPU support; False if it cannot be queried."""
-    torch, library = sys.modules.get("torch"), mpi_library()
+    torch = sys.modules.get("torch")
+    library = mpi_library()
     mpi = sys.modules.get("mpi4py.MPI")
     # Cray MPICH takes device memory only with this variable, and exits if it then cannot.
     if mpi is not None and "CRAY MPICH" in mpi.Get_library_version():
         return os.environ.get("MPICH_GPU_SUPPORT_ENABLED") == "1"
-    kind = "hip" if torch is not None and torch.version.hip else "cuda"
+    if torch is not None and torch.version.hip:
+        kind = "hip"
+    else:
+        kind = "cuda"
     if kind == "cuda" and hasattr(library, "MPIX_GPU_query_support"):
         # In MPICH 3.4, MPIX_Query_cuda_support aborts on an inverted assertion.
         supported = ctypes.c_int()

@@ -28,14 +28,19 @@ SMALL_BYTES = 16 * 1024
 FEW = 32
 SEGMENT_BYTES = 256 * 1024
 #: On fast links: the maximum bytes per chunk and per round, and the exchanges in flight.
-LARGE_PIECE_BYTES, ROUND_BYTES, LARGE_UNDER_WAY = 1 << 20, 8 << 20, 16
+LARGE_PIECE_BYTES = 1 << 20
+ROUND_BYTES = 8 << 20
+LARGE_UNDER_WAY = 16
 #: On slow links: the messages per round, the fewest exchanges in flight, and the longest sleep
 #: between polls in seconds, which is less than the messages in flight take at 1 Gbit/s.
-ROUND_MESSAGES, SLOW_UNDER_WAY, SLOW_SLEEP = 8, 2, 2e-3
+ROUND_MESSAGES = 8
+SLOW_UNDER_WAY = 2
+SLOW_SLEEP = 2e-3
 #: Bytes/s per rank above which a link counts as fast, slightly more than 1 Gbit/s.
 FAST_BYTES = 150e6
 #: The number of all-reduces that are timed, and their minimum size.
-TIMED, TIMED_BYTES = 8, 4 << 20
+TIMED = 8
+TIMED_BYTES = 4 << 20
 
 
 class LinkSpeed:
@@ -47,7 +52,8 @@ class LinkSpeed:
     """
 
     def __init__(self, comm: MPI.Comm):
-        self._comm, self._timed = comm, 0
+        self._comm = comm
+        self._timed = 0
         self.fast = False
 
     @property
@@ -128,18 +134,21 @@ def allreduce_by_shares(
     Args:
         fast, slow: What is known about the links; see ``LinkSpeed``.
     """
-    piece_bytes, under_way = PIECE_BYTES, UNDER_WAY
+    piece_bytes = PIECE_BYTES
+    under_way = UNDER_WAY
     begin = partial(Turns, comm)
     if fast:
         # Use at least two chunks, so that one is reduced while the other is in flight.
         share_bytes = -(-len(views[0]) // comm.size) * views[0].itemsize
         large = min(LARGE_PIECE_BYTES, ROUND_BYTES // comm.size, share_bytes // 2)
-        piece_bytes, under_way = max(large, PIECE_BYTES), LARGE_UNDER_WAY
+        piece_bytes = max(large, PIECE_BYTES)
+        under_way = LARGE_UNDER_WAY
     elif slow:
         # Every round costs Python calls, so with few peers a chunk holds several messages. With
         # many peers, such bursts would collide at the receivers.
         messages = max(ROUND_MESSAGES // (comm.size - 1), 1)
-        piece_bytes, under_way = messages * PIECE_BYTES, max(UNDER_WAY // messages, SLOW_UNDER_WAY)
+        piece_bytes = messages * PIECE_BYTES
+        under_way = max(UNDER_WAY // messages, SLOW_UNDER_WAY)
         begin = partial(begin, message_bytes=PIECE_BYTES, longest_sleep=SLOW_SLEEP)
     sizes = piece_bytes, under_way
     by_shares(begin, comm.rank, comm.size, views, op, inside, between, *sizes)
@@ -162,7 +171,10 @@ def allreduce_by_ring(comm: MPI.Comm, flat: Array, op: Op) -> None:
     for step in range(2 * (size - 1)):
         block = blocks[(comm.rank - step - 1) % size]
         reducing = step < size - 1
-        landing = [np.empty_like(part) for part in block] if reducing else block
+        if reducing:
+            landing = [np.empty_like(part) for part in block]
+        else:
+            landing = block
         receives = _irecvs(comm, landing, step)
         next_sends: list[MPI.Request] = []
         for part, landed, receive in zip(block, landing, receives, strict=True):

@@ -56,7 +56,8 @@ def _allreduce_chunk(comm: MPI.Comm, x: Array, op: Op, scale: float) -> None:
     elif is_half(x.dtype) and op is Op.SUM and x.nbytes >= HALF_SHARE_BYTES * comm.size:
         _sum_halves(comm, x, scale)
     elif x.itemsize <= 2:
-        wide = x.astype(np.float32 if is_half(x.dtype) else np.int32)
+        wide_dtype = np.float32 if is_half(x.dtype) else np.int32
+        wide = x.astype(wide_dtype)
         _allreduce_chunk(comm, wide, op, scale)
         x[:] = wide.astype(x.dtype)
     else:
@@ -77,7 +78,8 @@ def _sum_halves(comm: MPI.Comm, x: Array, scale: float) -> None:
 
 def _extreme_of_floats(comm: MPI.Comm, x: Array, op: Op) -> None:
     """Take the minimum or maximum on integers that sort like the floats, so that NaN propagates."""
-    is_nan, keys = np.isnan(x), x.view(f"i{x.itemsize}")
+    is_nan = np.isnan(x)
+    keys = x.view(f"i{x.itemsize}")
     limits = np.iinfo(keys.dtype)
     # Negative floats sort in the reverse order of their bits. Both limits map back to a NaN.
     keys[keys < 0] ^= limits.max

@@ -73,7 +73,8 @@ def alltoall_rows(
         counts: Number of rows that each rank sends to this one.
         longest: Maximum number of rows that any rank sends to any other.
     """
-    shape, dtype = parts[0].shape[1:], parts[0].dtype
+    shape = parts[0].shape[1:]
+    dtype = parts[0].dtype
     incoming = np.empty((int(counts.sum()), *shape), dtype)
     received = np.split(incoming, np.cumsum(counts)[:-1])
     if pairs is not None and comm.size <= MAX_RANKS:
@@ -143,8 +144,11 @@ class Turns:
             message_bytes: A larger chunk is split into messages of this size.
             longest_sleep: Maximum seconds between polls.
         """
-        self._comm, self._tag, self._most = comm, tag, most
-        self._message_bytes, self._longest_sleep = message_bytes, longest_sleep
+        self._comm = comm
+        self._tag = tag
+        self._most = most
+        self._message_bytes = message_bytes
+        self._longest_sleep = longest_sleep
         self._began = time.perf_counter()
         self._under_way: deque[list[MPI.Request]] = deque()
 
@@ -156,11 +160,13 @@ class Turns:
                 completes.
             incoming: Receive buffers of the exact sizes, by rank. An empty one needs no message.
         """
-        comm, tag = self._comm, self._tag
+        comm = self._comm
+        tag = self._tag
         for shift in range(1, comm.size):
             self.end(self._most - 1)
             _unfinished.add(self)
-            dest, source = (comm.rank + shift) % comm.size, (comm.rank - shift) % comm.size
+            dest = (comm.rank + shift) % comm.size
+            source = (comm.rank - shift) % comm.size
             turn = [comm.Irecv(part, source, tag) for part in self._messages(incoming[source])]
             # A turn without a receive uses a synchronous send. Standard sends complete early, and
             # would pile up at a late rank.
@@ -169,7 +175,8 @@ class Turns:
             self._under_way.append(turn)
 
     def _messages(self, chunk: Array) -> list[memoryview]:
-        data, step = chunk.view(np.uint8).data, self._message_bytes
+        data = chunk.view(np.uint8).data
+        step = self._message_bytes
         return [data[start : start + step] for start in range(0, len(data), step)]
 
     def end(self, pending: int = 0) -> None:

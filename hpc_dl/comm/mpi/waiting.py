@@ -7,7 +7,8 @@ from collections.abc import Sequence
 from hpc_dl.comm.mpi.library import MPI
 
 #: How long a background thread busy-polls, and its longest sleep afterward, in seconds.
-_SPIN_SECONDS, _LONGEST_SLEEP = 5e-5, 2.5e-4
+_SPIN_SECONDS = 5e-5
+_LONGEST_SLEEP = 2.5e-4
 #: Linux's timer slack in seconds, which is added to every sleep. Shorter sleeps are skipped.
 _TIMER_SLACK = 5e-5
 #: Polls between two sleeps. Open MPI reads at most one message from a TCP socket in each.

@@ -60,9 +60,11 @@ class NodeCollectives:
             lazy_staging: Allocate the staging area at its first use.
             maps_files: Check whether large arrays are in a ``BufferFile``, which costs a barrier.
         """
-        self.rank, self.size = node.rank, node.size
+        self.rank = node.rank
+        self.size = node.size
         self._group = node
-        self._between, self._shares = between, shares or node.size
+        self._between = between
+        self._shares = shares or node.size
         self.agree: Callable[[bool], bool] | None = None
         """Logical AND over the ranks that own this shard on each node. If no node has to stage an
         array, it is sent in one piece.
@@ -171,7 +173,8 @@ class NodeCollectives:
         """Send ``parts[i]`` to rank ``i``; return the received parts, by source rank."""
         rows = np.empty((self.size, self.size), np.int64)
         self.allgather(np.array([len(part) for part in parts], np.int64), list(rows))
-        shape, dtype = parts[0].shape[1:], parts[0].dtype
+        shape = parts[0].shape[1:]
+        dtype = parts[0].dtype
         received = [np.empty((int(count), *shape), dtype) for count in rows[:, self.rank]]
         width = dtype.itemsize * math.prod(shape)
         starts = (rows[:, : self.rank].sum(axis=1) * width).tolist()
@@ -213,8 +216,11 @@ class StagingArea:
 
     def __init__(self, node: NodeGroup, barrier: NodeBarrier, nbytes: int, lazy: bool = False):
         """Allocate slots of ``nbytes``, at first use if ``lazy``. Collective within the node."""
-        self._rank, self._size, self.nbytes = node.rank, node.size, nbytes
-        self._node, self._barrier = node, barrier
+        self._rank = node.rank
+        self._size = node.size
+        self.nbytes = nbytes
+        self._node = node
+        self._barrier = barrier
         self._slots = [] if lazy else self._allocate()
         self._turn = 0
 
@@ -247,15 +253,18 @@ class StagingArea:
         """
         step = self._row_length(flat.itemsize) * self._size
         pieces = [flat[start : start + step] for start in range(0, len(flat), step)]
-        staged = reduced = self._stage_shares(pieces[0])
+        staged = self._stage_shares(pieces[0])
+        reduced = staged
         for number in range(len(pieces)):
             self._barrier.wait()
             if number > 0:
                 self._collect_shares(*reduced)
-            shares, rows = reduced = staged
+            reduced = staged
+            shares, rows = staged
             own = shares[self._rank]
             sources = [slot[self._rank][: len(own)] for slot in rows]
-            result, sources[self._rank] = sources[self._rank], own
+            result = sources[self._rank]
+            sources[self._rank] = own
             reduce_in_place(sources, 0, len(own), op, scale, out=[own, result])
             if number + 1 < len(pieces):
                 staged = self._stage_shares(pieces[number + 1])
@@ -299,7 +308,8 @@ class StagingArea:
         """
         pieces = [flat[piece] for piece in self.pieces(len(flat), flat.itemsize)]
         slots = self._next_slots(flat.dtype)
-        own = previous = slots[self._rank]
+        own = slots[self._rank]
+        previous = own
         own[: len(pieces[0])] = pieces[0]
         for number, piece in enumerate(pieces):
             self._barrier.wait()
@@ -318,7 +328,8 @@ class StagingArea:
     def allgather(self, flat: Array, results: Sequence[Array]) -> None:
         """Write the 1-D ``flat`` of rank ``r`` to ``results[r]``, of the same length."""
         for piece in self.pieces(len(flat), flat.itemsize):
-            slots, count = self._next_slots(flat.dtype), piece.stop - piece.start
+            slots = self._next_slots(flat.dtype)
+            count = piece.stop - piece.start
             slots[self._rank][:count] = flat[piece]
             self._barrier.wait()
             for result, slot in zip(results, slots, strict=True):
@@ -333,18 +344,21 @@ class StagingArea:
             parts: For each rank, the offset into its ``sent`` and the destination array.
         """
         for piece in self.pieces(longest, 1):
-            slots, own = self._next_slots(sent.dtype), sent[piece]
+            slots = self._next_slots(sent.dtype)
+            own = sent[piece]
             slots[self._rank][: len(own)] = own
             self._barrier.wait()
             for slot, (start, result) in zip(slots, parts, strict=True):
-                lo, hi = max(start, piece.start), min(start + len(result), piece.stop)
+                lo = max(start, piece.start)
+                hi = min(start + len(result), piece.stop)
                 if lo < hi:
                     result[lo - start : hi - start] = slot[lo - piece.start : hi - piece.start]
 
     def broadcast(self, flat: Array, root: int) -> None:
         """Overwrite the 1-D array ``flat`` with the values of rank ``root``."""
         for piece in self.pieces(len(flat), flat.itemsize):
-            slot, count = self._next_slots(flat.dtype)[root], piece.stop - piece.start
+            slot = self._next_slots(flat.dtype)[root]
+            count = piece.stop - piece.start
             if self._rank == root:
                 slot[:count] = flat[piece]
             self._barrier.wait()
@@ -354,7 +368,8 @@ class StagingArea:
     def reduce_scatter(self, parts: Sequence[Array], result: Array, op: Op, scale: float) -> None:
         """Reduce the equally long 1-D ``parts[r]`` over all ranks into ``result`` on rank ``r``."""
         for piece in self.pieces(len(result), result.itemsize * self._size):
-            slots, count = self._next_slots(result.dtype), piece.stop - piece.start
+            slots = self._next_slots(result.dtype)
+            count = piece.stop - piece.start
             for rank, part in enumerate(parts):
                 slots[self._rank][rank * count : (rank + 1) * count] = part[piece]
             self._barrier.wait()

@@ -86,15 +86,21 @@ class MappedFiles:
         files = self._barrier.exchange(*own)
         if file is None or any(inode == 0 for _, _, inode in files):
             return None
-        known, key = self._maps.setdefault(file, {}), (*files, flat.nbytes)
+        known = self._maps.setdefault(file, {})
+        key = (*files, flat.nbytes)
         if key not in known:
             mapped = [_map(*numbers, nbytes=flat.nbytes) for numbers in files]
             succeeded = all(part is not None for part in mapped)
             answers = self._barrier.exchange(succeeded, 0, 0)
             everywhere = all(answer for answer, _, _ in answers)
-            known[key] = [part for part in mapped if part is not None] if everywhere else None
+            if everywhere:
+                known[key] = [part for part in mapped if part is not None]
+            else:
+                known[key] = None
         found = known[key]
-        return None if found is None else [part.view(flat.dtype) for part in found]
+        if found is None:
+            return None
+        return [part.view(flat.dtype) for part in found]
 
 
 def _map(process: int, descriptor: int, inode: int, *, nbytes: int) -> Array | None:

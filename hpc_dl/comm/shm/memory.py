@@ -50,8 +50,11 @@ class StoreGroup:
     """Implements ``NodeGroup`` on a key-value store. ``label`` must be unique within the store."""
 
     def __init__(self, store: KeyValueStore, label: str, rank: int, size: int):
-        self.rank, self.size = rank, size
-        self._store, self._label, self._calls = store, label, 0
+        self.rank = rank
+        self.size = size
+        self._store = store
+        self._label = label
+        self._calls = 0
 
     def broadcast(self, text: bytes) -> bytes:
         key = self._next_key()
@@ -182,7 +185,8 @@ def _open_shared(node: NodeGroup) -> int:
     """Create a file, open it on all ranks of the node, and unlink it."""
     name = node.broadcast(f"hpc_dl.{secrets.token_hex(16)}".encode())
     path = os.path.join(_folder(), name.decode())
-    file, error = -1, None
+    file = -1
+    error = None
     try:
         if node.rank == 0:
             file, error = _open(path, os.O_CREAT | os.O_EXCL)
@@ -249,8 +253,10 @@ def fence() -> Callable[[], None]:
     machine = platform.machine()
     if machine in ("x86_64", "AMD64", "i686"):
         return _no_fence
-    word, library = ctypes.c_int(0), ctypes.PyDLL(None)
-    futex, wake = (221 if machine == "ppc64le" else 98), 1
+    word = ctypes.c_int(0)
+    library = ctypes.PyDLL(None)
+    futex = 221 if machine == "ppc64le" else 98
+    wake = 1
 
     def full_barrier() -> None:
         library.syscall(futex, ctypes.byref(word), wake, 1)
@@ -290,7 +296,8 @@ class NodeBarrier:
         counters = [part.data.cast("q") for part in segment.parts]
         self._own = counters[node.rank]
         self._others = counters[: node.rank] + counters[node.rank + 1 :]
-        self._counters, self._rank = counters, node.rank
+        self._counters = counters
+        self._rank = node.rank
         self._process = os.getpid()
         self.timeout = math.inf
         """Seconds after which a waiting rank raises an error."""
@@ -299,7 +306,8 @@ class NodeBarrier:
         communicator report that a rank is lost, or is waiting elsewhere.
         """
         self._failed = False
-        self._arrivals = self._exchanges = 0
+        self._arrivals = 0
+        self._exchanges = 0
         self._fence = fence()
 
     def wait(self) -> None:
@@ -421,7 +429,8 @@ class SmallSums:
 
     def __init__(self, node: NodeGroup, barrier: NodeBarrier, max_bytes: int):
         """Allocate the slots. Collective: every rank of the node must call it."""
-        self._barrier, self._rank = barrier, node.rank
+        self._barrier = barrier
+        self._rank = node.rank
         segment = allocate(node, 2 * max_bytes)
         self._slots = {
             np.dtype(kind): [
@@ -438,7 +447,8 @@ class SmallSums:
         All ranks add in the same order, so the results are bitwise identical.
         """
         self._turn ^= 1
-        slots, count = self._slots[x.dtype][self._turn], x.size
+        slots = self._slots[x.dtype][self._turn]
+        count = x.size
         flat = x if x.ndim == 1 else x.reshape(count)
         slots[self._rank][:count] = flat
         self._barrier.wait()

@@ -42,11 +42,14 @@ from hpc_dl.errors import HpcDlError, MissingComponentError
 
 log = logging.getLogger("hpc_dl.comm")
 #: Host collectives use the tree up to this many bytes in total, or this many per rank.
-SMALL_BYTES, SMALL_BYTES_PER_RANK = 64 * 1024, 2048
+SMALL_BYTES = 64 * 1024
+SMALL_BYTES_PER_RANK = 2048
 #: Gloo's rendezvous costs the store n ** 3 bytes, and is reported to fail near 1,000 ranks.
 MAX_GLOO_RANKS = 512
-#: Seconds between checks whether an awaited rank has exited, and the wait for its last message.
-_CHECK_SECONDS, _LAST_MESSAGE_SECONDS = 0.5, 2.0
+#: Seconds between checks whether an awaited rank has exited.
+_CHECK_SECONDS = 0.5
+#: Seconds to wait for the last message of a rank that has exited.
+_LAST_MESSAGE_SECONDS = 2.0
 
 
 def make_world(backend: str = "auto") -> "TorchCommunicator":
@@ -83,13 +86,15 @@ class JobRanks:
 
     def __init__(self, job: JobIdentity, backend: str = "auto"):
         """Exchange node names and addresses. Collective: every rank must call it."""
-        self.job, self.backend = job, backend
+        self.job = job
+        self.backend = backend
         secret = secrets.token_hex(32) if job.rank == 0 else ""
         own = json.dumps([find_place().node, shared_memory_of_this_process(), secret])
         places = json.loads(f"[{','.join(gather(job, 'places', own))}]")
         self.nodes, self.memories, (secret, *_) = zip(*places, strict=True)
         self.one_node = len(set(self.nodes)) == 1
-        self._host = host = "127.0.0.1" if self.one_node else _own_address(self.nodes)
+        host = "127.0.0.1" if self.one_node else _own_address(self.nodes)
+        self._host = host
         self.connections = PeerConnections(host, secret, lambda rank: None)
         addresses = gather(job, "address", f"{host} {self.connections.port}")
         self.connections.update(
@@ -98,9 +103,9 @@ class JobRanks:
                 for rank, (address, node) in enumerate(zip(addresses, self.nodes, strict=True))
             }
         )
-        self._failures = (
-            FailureNotices(self.connections, job.rank, self.nodes) if job.size > 1 else None
-        )
+        self._failures: FailureNotices | None = None
+        if job.size > 1:
+            self._failures = FailureNotices(self.connections, job.rank, self.nodes)
 
     def connect(self, members: Sequence[int], label: str, backend: str) -> Any:
         """Create a process group. Collective: every rank in ``members`` must call it.
@@ -154,7 +159,8 @@ def make_process_group(
     given = os.environ.get("GLOO_SOCKET_IFNAME", "")
     named = [create(interface=name) for name in given.split(",") if name]
     options = dist.ProcessGroupGloo._Options()
-    options._devices, options._timeout = named or [create(hostname=host)], FOREVER
+    options._devices = named or [create(hostname=host)]
+    options._timeout = FOREVER
     return dist.ProcessGroupGloo(store, rank, size, options)
 
 
@@ -181,9 +187,12 @@ class TorchCommunicator(DeviceTensors, MailboxCommunicator):
             label: A name that no other group of these ranks has used.
         """
         super().__init__(members.index(ranks.job.rank), len(members))
-        self._ranks, self._members, self._label = ranks, members, label
+        self._ranks = ranks
+        self._members = members
+        self._label = label
         self._is_world = label == "world"
-        self._closed, self._process = False, os.getpid()
+        self._closed = False
+        self._process = os.getpid()
         self._queue = StreamQueue(f"hpc_dl.{self.name}")
         self._backend = ranks.backend
         self._set_nodes([ranks.nodes[member] for member in members])
@@ -246,7 +255,8 @@ class TorchCommunicator(DeviceTensors, MailboxCommunicator):
         works = []
         try:
             for shift in range(1, self.size):  # staggered, to avoid incast
-                source, dest = (self.rank - shift) % self.size, (self.rank + shift) % self.size
+                source = (self.rank - shift) % self.size
+                dest = (self.rank + shift) % self.size
                 if received[source].nbytes:
                     works.append(
                         self._gloo.recv([torch_view(as_bytes(received[source]))], source, 0)
@@ -348,6 +358,18 @@ class TorchCommunicator(DeviceTensors, MailboxCommunicator):
         memory: NDArray[np.uint8] = self._queue.run(lambda: node.allocate(nbytes))
         return memory
 
+    def shared(self, nbytes: int) -> NDArray[np.uint8]:
+        """Allocate one zeroed buffer that all ranks of the node share. Collective."""
+        part = -(-nbytes // self.local_size)
+        segment = self._queue.run(lambda: allocate(self._node_group, part))
+        return np.frombuffer(segment.memory, np.uint8, nbytes)
+
+    @functools.cached_property
+    def _node_group(self) -> StoreGroup:
+        job = self._ranks.job
+        label = f"{self._label}/shared/{self._ranks.nodes[job.rank]}"
+        return StoreGroup(job.store, label, self.local_rank, self.local_size)
+
     def owns(self, x: Array) -> bool:
         return self._node is not None and self._node.windows.views(x) is not None
 
@@ -366,7 +388,8 @@ class TorchCommunicator(DeviceTensors, MailboxCommunicator):
         self._closed = True
         self._ranks.connections.remove_mailbox(self._label)
         self._ranks.connections.remove_mailbox(self._tree_label)
-        self._gloo = self._node = None
+        self._gloo = None
+        self._node = None
         if self._is_world:
             atexit.unregister(self.close_at_exit)
             self._ranks.close()
@@ -408,8 +431,12 @@ class _Links:
         rank: int,
         watchdog: StallWatchdog,
     ):
-        self._connections, self._members, self._watchdog = connections, members, watchdog
-        self._label, self._rank, self._mailbox = label, rank, connections.mailbox(label)
+        self._connections = connections
+        self._members = members
+        self._watchdog = watchdog
+        self._label = label
+        self._rank = rank
+        self._mailbox = connections.mailbox(label)
 
     def send(self, data: Bytes, dest: int) -> None:
         self._connections.send(self._members[dest], self._label, self._rank, 0, data)

@@ -87,11 +87,15 @@ def make_backend(
         if timeout is not None:
             options._timeout = timeout
         return kind(store, rank, size, options)
-    plugin, timeout = dist.Backend._plugins[name.upper()], timeout or dist.default_pg_timeout
+    plugin = dist.Backend._plugins[name.upper()]
+    timeout = timeout or dist.default_pg_timeout
     if not plugin.extended_api:
         return plugin.creator_fn(store, rank, size, timeout)
     given = dist.distributed_c10d._DistributedBackendOptions()
-    given.store, given.group_rank, given.group_size, given.timeout = store, rank, size, timeout
+    given.store = store
+    given.group_rank = rank
+    given.group_size = size
+    given.timeout = timeout
     return plugin.creator_fn(given, None)
 
 
@@ -110,7 +114,8 @@ class DeviceCollectives:
     """Device collectives on a ``torch.distributed`` backend that one communicator owns."""
 
     def __init__(self, group: Any, size: int):
-        self._group, self._size = group, size
+        self._group = group
+        self._size = size
 
     def close(self) -> None:
         """Wait for pending collectives, and shut down the process group."""
@@ -158,7 +163,8 @@ class DeviceCollectives:
 
     def allgather(self, x: Tensor, rows: Sequence[int]) -> list[Tensor]:
         """Return every rank's tensor; ``rows`` has their lengths."""
-        longest, sent = max(rows), x
+        longest = max(rows)
+        sent = x
         if len(x) < longest:
             sent = x.new_empty((longest, *x.shape[1:]))
             sent[: len(x)] = x
@@ -177,7 +183,8 @@ class DeviceCollectives:
     def alltoall(self, parts: Sequence[Tensor], rows: Sequence[int]) -> list[Tensor]:
         """Send ``parts[i]`` to rank ``i``; return the received parts, of lengths ``rows``."""
         row = parts[0].shape[1:]
-        sent, received = torch.cat(list(parts)), parts[0].new_empty((sum(rows), *row))
+        sent = torch.cat(list(parts))
+        received = parts[0].new_empty((sum(rows), *row))
         width = row.numel()
         self._alltoall_into(
             received, sent, [width * count for count in rows], [part.numel() for part in parts]
@@ -222,7 +229,9 @@ def combine(parts: Sequence[Tensor], op: Op, scale: float) -> Tensor:
     }[op]
     for part in parts[1:]:
         function(total, part.to(total.dtype), out=total)
-    return (total if scale == 1.0 else total.mul_(scale)).to(dtype)
+    if scale != 1.0:
+        total.mul_(scale)
+    return total.to(dtype)
 
 
 def _in_bytes(counts: Counts, itemsize: int) -> list[int]:
@@ -384,8 +393,10 @@ class DeviceTensors(ThroughHost):
         if not is_device_tensor(x) or tensor.dtype not in NATIVE or not tensor.numel():
             return super()._reduce_scatter(x, op, scale)
         # The first ranks receive one extra row; the other shards are padded to that length.
-        (rows, longer), row = divmod(len(x), self.size), x.shape[1:]
-        padded = tensor.new_zeros((self.size, rows + 1 if longer else rows, *row))
+        rows, longer = divmod(len(x), self.size)
+        row = x.shape[1:]
+        padded_rows = rows + 1 if longer else rows
+        padded = tensor.new_zeros((self.size, padded_rows, *row))
         split = longer * (rows + 1)
         padded[:longer] = tensor[:split].view(padded[:longer].shape)
         padded[longer:, :rows] = tensor[split:].view(self.size - longer, rows, *row)

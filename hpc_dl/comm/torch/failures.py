@@ -43,9 +43,13 @@ class FailureNotices:
     """
 
     def __init__(self, connections: PeerConnections, rank: int, nodes: Sequence[Hashable]):
-        self._connections, self._rank, self._nodes = connections, rank, nodes
-        self._mailbox, self._process = connections.mailbox(_MAILBOX), os.getpid()
-        self._closed, self._sent = False, threading.Event()
+        self._connections = connections
+        self._rank = rank
+        self._nodes = nodes
+        self._mailbox = connections.mailbox(_MAILBOX)
+        self._process = os.getpid()
+        self._closed = False
+        self._sent = threading.Event()
         self._thread = threading.Thread(target=self._wait, name="hpc_dl.failures", daemon=True)
         self._thread.start()
         abort.before_end.append(self._announce)
@@ -79,7 +83,8 @@ class FailureNotices:
 
     def _flood(self, notice: Bytes, source: int) -> None:
         """Send a notice to all tree neighbors except ``source``."""
-        parents, seen = np.array(parents_of(self._nodes)), {-1, self._rank, source}
+        parents = np.array(parents_of(self._nodes))
+        seen = {-1, self._rank, source}
         contacts: list[tuple[int, threading.Thread, float]] = []
 
         def notify(rank: int) -> None:

@@ -99,7 +99,8 @@ class ElasticGroup(DeviceTensors, TcpCommunicator):
     def _make_collectives(self, backend: str) -> DeviceCollectives:
         """Connect the devices, through a store that rank 0 hosts."""
         host = self._member.connections.peers[self._member.number].host
-        store, address = None, ""
+        store = None
+        address = ""
         if self.rank == 0:
             store = host_elastic_store(host, self.size)
             address = f"{host} {store.port} {next(_connections)}"
@@ -135,8 +136,10 @@ class ElasticGroup(DeviceTensors, TcpCommunicator):
         first rank to report it exits, so the job recovers as from any loss, and replaces that rank.
         If the new group cannot complete a collective either, the fault has lasted and the job ends.
         """
-        member, has_worked = self._member, self._recoverable.has_worked
-        if self._wait_for_loss(_ROSTER_TIMEOUT if has_worked else MAX_TIMEOUT + 5):
+        member = self._member
+        has_worked = self._recoverable.has_worked
+        timeout = _ROSTER_TIMEOUT if has_worked else MAX_TIMEOUT + 5
+        if self._wait_for_loss(timeout):
             return
         error = f"the GPUs' backend reported a network error on {member.node(member.number)}"
         if not has_worked:
@@ -225,14 +228,17 @@ class RecoverableCollectives(DeviceCollectives):
         """
         super().__init__(_GroupProxy(self._issue), size)
         self._backend: Any = None
-        self._explain, self._queue = explain, CommQueue("hpc_dl.devices")
-        self._lock, self._lost = threading.Lock(), ""
+        self._explain = explain
+        self._queue = CommQueue("hpc_dl.devices")
+        self._lock = threading.Lock()
+        self._lost = ""
         self._under_way: QueuedWork | None = None
         self._busy_streams: set[Any] = set()
         """The streams with collectives that the host has not waited for."""
         self._device: int | None = None
         self._aborting: threading.Thread | None = None
-        self._on_error, self._released = on_error, threading.Event()
+        self._on_error = on_error
+        self._released = threading.Event()
         self.has_worked = False
         """Whether a collective is known to have completed on the device."""
 
@@ -258,12 +264,17 @@ class RecoverableCollectives(DeviceCollectives):
 
     def _issue(self, name: str, *args: Any) -> None:
         """Enqueue a collective of the backend in this thread's stream and inference mode."""
-        device = (args[0][0] if isinstance(args[0], list) else args[0]).device
-        gpus, inference = gpu_module(device), torch.is_inference_mode_enabled()
-        backend, stream, self._device = self._backend, gpus.current_stream(device), device.index
+        tensor = args[0][0] if isinstance(args[0], list) else args[0]
+        device = tensor.device
+        gpus = gpu_module(device)
+        inference = torch.is_inference_mode_enabled()
+        backend = self._backend
+        stream = gpus.current_stream(device)
+        self._device = device.index
 
         def issue() -> None:
-            with torch.inference_mode() if inference else torch.no_grad(), gpus.stream(stream):
+            mode = torch.inference_mode() if inference else torch.no_grad()
+            with mode, gpus.stream(stream):
                 getattr(backend, name)(*args).wait()
 
         self._busy_streams.add(stream)
@@ -288,7 +299,8 @@ class RecoverableCollectives(DeviceCollectives):
         with self._lock:
             if self._lost:
                 raise PeerFailedError(self._lost)
-            work = self._under_way = self._queue.submit(run)
+            work = self._queue.submit(run)
+            self._under_way = work
         work.finished.wait()
         if self._lost:
             raise PeerFailedError(self._lost)
@@ -358,7 +370,9 @@ class RecoverableCollectives(DeviceCollectives):
     def _free_group(self) -> None:
         """Release the process group on the helper thread, since its destructor may block."""
         self._released.set()
-        group, self._backend, self._under_way = self._backend, None, None
+        group = self._backend
+        self._backend = None
+        self._under_way = None
         if self._lost:
             has_error = _has_error(group)
             # An abandoned call may have started after the first abort.

@@ -107,7 +107,8 @@ def _job_of_process_group() -> JobIdentity:
 
 
 def _job_of_launcher() -> JobIdentity:
-    place, launcher = find_place(), find_launcher()
+    place = find_place()
+    launcher = find_launcher()
     if place.size == 1:
         return JobIdentity(dist.HashStore(), 0, 1)
     has_address = {"MASTER_ADDR", "MASTER_PORT"} <= os.environ.keys()
@@ -115,7 +116,8 @@ def _job_of_launcher() -> JobIdentity:
         with suppress(ImportError):
             return _meet_over_mpi()
     environ = {**os.environ, **framework_variables(place, os.environ)}
-    address, port = environ.get("MASTER_ADDR", ""), environ.get("MASTER_PORT", "")
+    address = environ.get("MASTER_ADDR", "")
+    port = environ.get("MASTER_PORT", "")
     if not address:
         raise LaunchError(
             "the communicator 'torch' has no rendezvous address: MASTER_ADDR is not set. Start "
@@ -139,7 +141,8 @@ def _meet_over_mpi() -> JobIdentity:
     """Create the store on a free port of rank 0's node, and broadcast its address over MPI."""
     from hpc_dl.comm.mpi.library import MPI
 
-    comm, place = MPI.COMM_WORLD, np.zeros(256, np.uint8)
+    comm = MPI.COMM_WORLD
+    place = np.zeros(256, np.uint8)
     node = comm.Split_type(MPI.COMM_TYPE_SHARED)
     is_one_node = node.size == comm.size
     node.Free()
@@ -363,5 +366,6 @@ def _announced(job: JobIdentity, label: str) -> dict[int, str]:
 def broadcast_options(root: int) -> Any:
     """Return torch's ``BroadcastOptions`` for a single tensor from rank ``root``."""
     options = dist.BroadcastOptions()
-    options.rootRank, options.rootTensor = root, 0
+    options.rootRank = root
+    options.rootTensor = 0
     return options

@@ -41,7 +41,10 @@ def parents_of(nodes: Sequence[Hashable]) -> list[int]:
     for rank, node in enumerate(nodes):
         neighbours = ranks_of.setdefault(node, [])
         heap = neighbours or leaders
-        parents.append(heap[(len(heap) - 1) // FAN_OUT] if heap else -1)
+        if heap:
+            parents.append(heap[(len(heap) - 1) // FAN_OUT])
+        else:
+            parents.append(-1)
         if not neighbours:
             leaders.append(rank)
         neighbours.append(rank)
@@ -56,14 +59,17 @@ class Tree:
     """
 
     def __init__(self, links: RankLinks, rank: int, nodes: Sequence[Hashable]):
-        self._links, self.rank, self.size = links, rank, len(nodes)
+        self._links = links
+        self.rank = rank
+        self.size = len(nodes)
         self._parents = np.array(parents_of(nodes), np.int32)
         self.parent = int(self._parents[rank])
         self.children: list[int] = np.flatnonzero(self._parents == rank).tolist()
 
     def broadcast(self, flat: Array, root: int = 0) -> None:
         """Overwrite the contiguous array ``flat`` with the values of rank ``root``."""
-        source, data = self._neighbour_towards(root), as_bytes(flat)
+        source = self._neighbour_towards(root)
+        data = as_bytes(flat)
         dests = [rank for rank in (self.parent, *self.children) if rank not in (source, -1)]
         for start in range(0, len(data), CHUNK_BYTES):
             chunk = data[start : start + CHUNK_BYTES]
@@ -112,12 +118,14 @@ class Tree:
 
     def _gather(self, data: Bytes) -> tuple[NDArray[np.int64], Bytes]:
         """Send this subtree's ranks and their bytes to the parent, and return both."""
-        ranks, parts = [np.array([self.rank], np.int64)], [data]
+        ranks = [np.array([self.rank], np.int64)]
+        parts = [data]
         for child in self.children:
             its_ranks, its_data = _unpack(self._links.receive(child))
             ranks.append(its_ranks)
             parts.append(its_data)
-        subtree, gathered = np.concatenate(ranks), np.concatenate(parts)
+        subtree = np.concatenate(ranks)
+        gathered = np.concatenate(parts)
         if self.rank:
             self._links.send(_pack(subtree, [gathered]), self.parent)
         return subtree, gathered

@@ -24,7 +24,9 @@ def gpu_type() -> str | None:
     if accelerator is None:
         if torch.cuda.is_available():
             return "cuda"
-        return "xpu" if hasattr(torch, "xpu") and torch.xpu.is_available() else None
+        if hasattr(torch, "xpu") and torch.xpu.is_available():
+            return "xpu"
+        return None
     return accelerator.current_accelerator().type if accelerator.is_available() else None
 
 
@@ -101,7 +103,8 @@ class DeviceTimer:
     """Times intervals on a device's current stream with events, without blocking the host."""
 
     def __init__(self, device: Any):
-        self._device, self._module = device, gpu_module(device)
+        self._device = device
+        self._module = gpu_module(device)
         self._start: Any = None
         self._pending = deque[tuple[Any, Any, Any]]()
 
@@ -111,7 +114,8 @@ class DeviceTimer:
 
     def stop(self, note: Any = None) -> None:
         """End the current interval, if any. ``completed`` yields ``note`` with its duration."""
-        start, self._start = self._start, None
+        start = self._start
+        self._start = None
         has_room = len(self._pending) < MOST_PENDING
         if start is not None and has_room and (end := self._record()) is not None:
             self._pending.append((start, end, note))

@@ -68,7 +68,8 @@ class BucketLayout(NamedTuple):
 def _bucket(parameters: Sequence[Parameter]) -> Bucket:
     dtype = parameters[0].dtype
     step = ALIGNMENT // dtype.itemsize
-    offsets, end = [], 0
+    offsets = []
+    end = 0
     for parameter in parameters:
         offsets.append(end)
         end += -(-parameter.size // step) * step
@@ -105,11 +106,13 @@ def plan(
         group = group_of.get(parameter.name)
         key = (parameter.dtype.str, parameter.dtype.name, group, kinds.get(parameter.name))
         members = open_buckets.setdefault(key, [])
-        filled, nbytes = sizes.get(key, 0), counted.get(parameter.name, parameter.nbytes)
+        filled = sizes.get(key, 0)
+        nbytes = counted.get(parameter.name, parameter.nbytes)
         is_full = filled >= capacity if overfill else filled + nbytes > capacity
         if members and group is None and is_full:
             closed.append(members)
-            members, filled = [], 0
+            members = []
+            filled = 0
             open_buckets[key] = members
         members.append(index)
         sizes[key] = filled + nbytes

@@ -10,6 +10,7 @@ no longer terminate.
 """
 
 import _thread
+import logging
 import os
 import signal
 import time
@@ -23,6 +24,8 @@ from weakref import WeakValueDictionary
 from hpc_dl.core import processes
 from hpc_dl.core.import_hooks import when_imported
 from hpc_dl.core.patching import patch
+
+log = logging.getLogger("hpc_dl")
 
 _SIGNALS = (signal.SIGTERM, signal.SIGUSR1)
 #: The main functions of the workers of loaders and pools.
@@ -65,8 +68,11 @@ def _protect_loaders() -> None:
 )
 def _protect_workers(multiprocessing: Any) -> None:
     """Start workers with handlers for the signals, and end them with SIGKILL instead."""
-    process_type, popen_type = multiprocessing.process.BaseProcess, multiprocessing.popen_fork.Popen
-    start, terminate, send = process_type.start, popen_type.terminate, os.kill
+    process_type = multiprocessing.process.BaseProcess
+    popen_type = multiprocessing.popen_fork.Popen
+    start = process_type.start
+    terminate = popen_type.terminate
+    send = os.kill
 
     @wraps(start)
     def start_process(process: Any) -> None:
@@ -113,7 +119,9 @@ def _protect_workers(multiprocessing: Any) -> None:
             send(pid, number)
 
     kill.__module__ = "os"  # Pickle looks for it there.
-    process_type.start, popen_type.terminate, os.kill = start_process, terminate_process, kill
+    process_type.start = start_process
+    popen_type.terminate = terminate_process
+    os.kill = kill
 
 
 @patch(
@@ -137,6 +145,34 @@ def _keep_handlers_in_loaders(data: Any) -> None:
     data._utils.signal_handling._set_worker_signal_handlers = set_other_handlers
 
 
+@patch(
+    "wandb.sdk.interface.interface_sock",
+    replaces=["InterfaceSock._publish"],
+    feature="the final save of a cancelled script that calls wandb.log()",
+)
+def outlive_wandb_service(module: Any, is_terminated: Callable[[], bool]) -> None:
+    """Drop the records that W&B cannot send after SIGTERM, so that the rank reaches its save.
+
+    Its service cannot be protected like a worker, because it installs a handler of its own.
+    """
+    publish = module.InterfaceSock._publish
+    has_warned = False
+
+    @wraps(publish)
+    def publish_or_drop(*arguments: Any, **options: Any) -> None:
+        nonlocal has_warned
+        try:
+            publish(*arguments, **options)
+        except ConnectionError:
+            if not is_terminated():
+                raise
+            if not has_warned:
+                has_warned = True  # This comes first, because W&B also publishes stderr.
+                log.warning("SIGTERM has ended the service of wandb, so it misses the last steps")
+
+    module.InterfaceSock._publish = publish_or_drop
+
+
 class _Unblock:
     """An attribute that unblocks the stop signals in the process that receives it."""
 
@@ -157,7 +193,8 @@ class _Outlive:
     """A signal handler with which a worker keeps running for as long as the process ``rank``."""
 
     def __init__(self, rank: int) -> None:
-        self._rank, self._worker = rank, os.getpid()
+        self._rank = rank
+        self._worker = os.getpid()
 
     def __call__(self, number: int, _frame: FrameType | None) -> None:
         if os.getpid() != self._worker:  # A fork of the worker has inherited this handler.

@@ -21,7 +21,8 @@ from hpc_dl.core.launcher_env import SAVE_SIGNAL, rank_label
 from hpc_dl.errors import OptionError
 
 #: Seconds for a rank to shut down after a failure. The default is what torchrun allows.
-TIMEOUT, DEFAULT_TIMEOUT = "HPC_DL_SHUTDOWN_TIMEOUT", 30.0
+TIMEOUT = "HPC_DL_SHUTDOWN_TIMEOUT"
+DEFAULT_TIMEOUT = 30.0
 #: Further seconds after which the kernel ends a process that no longer runs Python threads.
 _ALARM_DELAY = 5
 

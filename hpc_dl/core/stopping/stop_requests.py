@@ -21,9 +21,10 @@ from types import FrameType
 from hpc_dl.core.processes import has_handler, peer_of
 from hpc_dl.core.run_files import SAVED, UNHANDLED
 
-#: Seconds between two reads of the request file in a small job, and the reads per second of all
-#: nodes of a large one.
-POLL_INTERVAL, READS_PER_SECOND = 1.0, 250
+#: Seconds between two reads of the request file in a small job.
+POLL_INTERVAL = 1.0
+#: The reads per second of all nodes of a large job.
+READS_PER_SECOND = 250
 #: Seconds for the last rank to learn of a request, once its node has read the file.
 WAKE_SECONDS = 1.0
 #: Names the file. The job script sets it for the steps that it does not signal.
@@ -93,7 +94,9 @@ def forget_final_save() -> None:
 def _saved_mark() -> Path | None:
     """Return the file that stands in for exit code 75, which torchrun or a shell may replace."""
     is_first = os.environ.get("LOCAL_RANK", os.environ.get("SLURM_LOCALID", "0")) == "0"
-    return Path(os.environ[SHELL_MARKS], SAVED) if is_first and SHELL_MARKS in os.environ else None
+    if is_first and SHELL_MARKS in os.environ:
+        return Path(os.environ[SHELL_MARKS], SAVED)
+    return None
 
 
 def _is_closed(link: socket.socket) -> bool:
@@ -116,7 +119,8 @@ class StopRequests:
     """
 
     def __init__(self, path: Path, nodes: int) -> None:
-        self._path, self._interval = path, max(POLL_INTERVAL, nodes / READS_PER_SECOND)
+        self._path = path
+        self._interval = max(POLL_INTERVAL, nodes / READS_PER_SECOND)
         self._margin = WAKE_SECONDS if STOP_FILE in os.environ else SIGNAL_TIMEOUT
         job = os.environ.get("SLURM_JOB_ID", "")
         self._address = f"\0hpc-dl-stop-{job}-{zlib.crc32(os.fsencode(path))}"
@@ -159,7 +163,8 @@ class StopRequests:
         """
         try:
             with suppress(OSError):
-                link = self._link = socket.socket(socket.AF_UNIX)
+                link = socket.socket(socket.AF_UNIX)
+                self._link = link
                 link.settimeout(POLL_INTERVAL)
                 if link.connect_ex(self._address):
                     link.bind(self._address)
@@ -193,10 +198,12 @@ class StopRequests:
         """Return whether the script has received a request. Call it once, when the script ends."""
         if _has_saved_and_stopped:
             return True
-        requests, received = self._read_requests(), set(self._read_signals())
+        requests = self._read_requests()
+        received = set(self._read_signals())
         if not self._stop_observing():  # asyncio, for one, installs a descriptor of its own.
             self.may_have_missed_signals = True
-            received |= {signal.SIGUSR1} if requests else set()
+            if requests:
+                received |= {signal.SIGUSR1}
         if not requests:  # Scripts also use this signal for other purposes, such as a stack dump.
             received.discard(signal.SIGUSR1)
         # Slurm sends it to all ranks, and native code may handle it.

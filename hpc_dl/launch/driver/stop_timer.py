@@ -63,7 +63,9 @@ class StopTimer:
         self.is_time_limit_first = False
         #: The number of ranks whose keepers have not reported an exit.
         self.running = size
-        self._size, self._timeout, self._say = size, timeout, say
+        self._size = size
+        self._timeout = timeout
+        self._say = say
         self._due = dict.fromkeys(Step, math.inf)
         self._successors = {
             Step.TERMINATE_PEERS: (Step.KILL_PEERS, timeout),
@@ -96,7 +98,8 @@ class StopTimer:
                 # A rank that aborts after its script has ended is no reason to disturb the others.
                 if not (abnormal and len(reports) == self._size):
                     return
-                self.crash, awaited = abnormal[0], list(reports)
+                self.crash = abnormal[0]
+                awaited = list(reports)
             # The margin lets a failed rank enforce its own time limit, and say so.
             delay = 0 if statuses.keys() >= set(awaited) else self._timeout + 1
             self.schedule(Step.TERMINATE_PEERS, now + delay)

@@ -21,7 +21,8 @@ STATUS_PREFIX = b"\x1ehpc-dl exit "
 #: Tells a keeper that another rank has failed. Open MPI's mpirun forwards this signal.
 PEER_FAILED = signal.SIGALRM
 
-_SOCKET, _SAVE_SIGNAL = "HPC_DL_LAUNCH_SOCKET", signal.SIGURG
+_SOCKET = "HPC_DL_LAUNCH_SOCKET"
+_SAVE_SIGNAL = signal.SIGURG
 _ENDING = {signal.SIGTERM, signal.SIGINT, signal.SIGHUP}
 #: These are for the rank alone, because they would kill its children.
 _REQUESTS = {signal.SIGUSR1, signal.SIGUSR2}
@@ -42,7 +43,11 @@ def command(arguments: list[str]) -> list[str]:
 
     Words that mpirun could take for its own, such as ``:``, are escaped with a plus sign.
     """
-    escaped = ["+" + word if word[:1] in ("", ":", "-", "+") else word for word in arguments]
+    escaped = []
+    for word in arguments:
+        if word[:1] in ("", ":", "-", "+"):
+            word = "+" + word
+        escaped.append(word)
     return [sys.executable, "-S", "-P", __file__, *escaped]
 
 
@@ -56,11 +61,16 @@ def main(arguments: list[str]) -> None:
         link.set_inheritable(True)
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, _AWAITED)
+    python = [sys.executable]
+    environment = {**os.environ, VARIABLE: ""}
+    if link:
+        # torchrun passes -u, too. On other hosts, mpirun would mix the ranks' partial lines.
+        python.append("-u")
+        environment[VARIABLE] = str(link.fileno())
     worker = os.posix_spawn(
         sys.executable,
-        # torchrun passes -u, too. On other hosts, mpirun would mix the ranks' partial lines.
-        [sys.executable, *(["-u"] if link else []), "-c", _WORKER, *arguments],
-        {**os.environ, VARIABLE: str(link.fileno() if link else "")},
+        [*python, "-c", _WORKER, *arguments],
+        environment,
         setsigmask=mask,
         setpgroup=0,  # A signal for this process's group then reaches the worker only once.
     )
@@ -71,17 +81,20 @@ def main(arguments: list[str]) -> None:
     signal.pthread_sigmask(signal.SIG_UNBLOCK, _ENDING)
     if not is_aborted:
         with suppress(OSError):  # The launcher has ended.
-            os.write(link.fileno() if link else 2, b"\n%s%d\n" % (STATUS_PREFIX, status))
+            descriptor = link.fileno() if link else 2
+            os.write(descriptor, b"\n%s%d\n" % (STATUS_PREFIX, status))
             if status and link:
                 link.recv(1)  # until the launcher closes the connection
             elif status:
                 signal.pause()  # until the launcher terminates mpirun
-    os._exit(status if status >= 0 else 128 - status)
+    exit_code = status if status >= 0 else 128 - status
+    os._exit(exit_code)
 
 
 def _wait(worker: int, is_script: bool) -> tuple[int, bool]:
     """Forward signals to the worker. Return its exit status, and whether mpirun has ended it."""
-    is_aborted, deadline = False, None
+    is_aborted = False
+    deadline = None
     received: signal.struct_siginfo | None
     while True:
         if deadline is None:

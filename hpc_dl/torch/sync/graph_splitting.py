@@ -70,7 +70,9 @@ def plan_splits(graph: GraphModule, shares: Mapping[Node, float]) -> list[Node]:
 
     splits: list[Node] = []
     following = range(len(nodes) - 1, len(nodes))
-    bucket, earliest, is_linked = 0.0, tied_to[-1], False
+    bucket = 0.0
+    earliest = tied_to[-1]
+    is_linked = False
     for number in range(len(nodes) - 2, start, -1):
         node = nodes[number]
         bucket += filled[number]
@@ -79,7 +81,9 @@ def plan_splits(graph: GraphModule, shares: Mapping[Node, float]) -> list[Node]:
         can_split = earliest == number and node.op == "call_function" and node not in without_grad
         if bucket >= 1 and is_linked and can_split:
             splits.append(node)
-            following, bucket, is_linked = range(number, following.start), 0.0, False
+            following = range(number, following.start)
+            bucket = 0.0
+            is_linked = False
     if splits and not any(feeds(node, following) for node in nodes[: following.start]):
         splits.pop()
     elif bucket >= 1 and not splits:
@@ -129,7 +133,8 @@ def _may_change(node: Node) -> set[StorageWeakRef]:
 
 def _without_grad(nodes: Sequence[Node]) -> set[Node]:
     """Return the nodes before which autograd is disabled."""
-    found, is_enabled = set(), True
+    found = set()
+    is_enabled = True
     for node in nodes:
         if not is_enabled:
             found.add(node)
@@ -202,11 +207,13 @@ class GraphSplitter(DDPOptimizer):
     """A ``DDPOptimizer`` that splits a graph before the given nodes."""
 
     #: The sizes that ``DDPOptimizer`` sees. It merges an empty bucket, and closes a full one.
-    _OPEN, _FULL = 1, 2
+    _OPEN = 1
+    _FULL = 2
 
     def __init__(self, splits: Sequence[Node], backend: Backend):
         super().__init__(self._FULL, self._compile_subgraph, self._FULL)
-        self._splits, self._backend = dict.fromkeys(splits), backend
+        self._splits = dict.fromkeys(splits)
+        self._backend = backend
 
     def add_param(self, bucket: Bucket, param: torch.nn.Parameter, name: str) -> None:
         """Count nothing, because the splits are planned already."""

@@ -144,7 +144,8 @@ class ReadyGradients(list[torch.Tensor]):
         streams, a bucket is filled and sent from one that has not computed all of its gradients.
         """
         probe = stream_probe(device)
-        self._probes[-1 if device.index is None else device.index] = _LastStream(probe, probe())
+        index = -1 if device.index is None else device.index
+        self._probes[index] = _LastStream(probe, probe())
         if not has_streams(device):
             return
         stream = gpu_module(device).current_stream(device)
@@ -266,13 +267,19 @@ class GradientSynchronizer:
         if self._reduction is not None:
             monitor_of(group)
             split_compiled_graphs(self._overlapped)
+
+        def unwrapped_on_host() -> Iterator[tuple[str, Array]]:
+            if unwrapped:
+                return _on_host(unwrapped())
+            return _on_host([])
+
         self._guard = ReplicaGuard(
             group.comm,
             self._weights,
             enabled=self.options.guard and included,
             none_joined=group.none_joined,
             count=group.counter("steps"),
-            unwrapped=lambda: _on_host(unwrapped() if unwrapped else []),
+            unwrapped=unwrapped_on_host,
         )
         if self._saved:
             self.load_compression_state(self._saved)
@@ -346,7 +353,9 @@ class GradientSynchronizer:
         if self._reduction is None or self._optimizer() is None or not self.named:
             return []
         size = self._reduction.bucket_bytes
-        return [] if size is None else [(p, size) for _, p in self.named if p.requires_grad]
+        if size is None:
+            return []
+        return [(p, size) for _, p in self.named if p.requires_grad]
 
     @property
     def gradient_observers(self) -> list[GradientObserver] | None:
@@ -570,7 +579,10 @@ class GradientSynchronizer:
             self._keep_local(step.passes)
             step.accumulate()
         elif self._reduces_in_step or step.late.parameters or (is_nested and self._lacks_passes()):
-            self._keep_local(step.passes if self._holds_gradients else step.late.parameters)
+            if self._holds_gradients:
+                self._keep_local(step.passes)
+            else:
+                self._keep_local(step.late.parameters)
             complete = [p for p, count in step.passes.items() if count == self.passes]
             if self._reduction is not None and not is_nested:
                 self._reduction.show_pending(complete)
@@ -724,12 +736,12 @@ class GradientSynchronizer:
 
     def _refuse_repeat(self, obstacle: str) -> NoReturn:
         self._step.mark_unreduced()  # If the script continues, step() makes the replicas equal.
+        advice = _SHARED if self._takes_turns else _INPUT_GRADIENTS
         raise UnsupportedError(
             "backward() has added to gradients that were already reduced, which is not supported "
             f"with {obstacle}. To accumulate gradients, set backward_passes_per_step, which is "
             f"{self.passes // self._microbatches}, to the number of passes. To discard them, call "
-            "zero_grad() of this optimizer before backward(). "
-            f"{_SHARED if self._takes_turns else _INPUT_GRADIENTS}"
+            f"zero_grad() of this optimizer before backward(). {advice}"
         )
 
     def _reduce_late(self, reduction: GradientReduction, changed: bool, missed: bool) -> None:
@@ -1022,11 +1034,13 @@ class GradientSynchronizer:
 
     def _check_not_in_flight(self, reduction: GradientReduction) -> None:
         if self._step.phase not in AFTER_REDUCTION and reduction.has_begun:
-            raise HpcDlError(
+            message = (
                 "zero_grad() was called between backward() and step(), while gradients are "
                 "being reduced; call step() or synchronize() first"
-                + ("" if self.sharded is None else ", or remove shard=")
             )
+            if self.sharded is not None:
+                message += ", or remove shard="
+            raise HpcDlError(message)
 
     def abandon(self) -> None:
         """Discard a step in progress. Collective: every rank must call it."""
@@ -1097,7 +1111,9 @@ def synchronizers_of(named: NamedParameters) -> list[GradientSynchronizer]:
     known = [x for x in current().optimizers if isinstance(x, GradientSynchronizer)]
     # One whose process set has lost a rank stays in the middle of its last step.
     known = [x for x in known if x.options.process_set.process_set_id is not None]
-    wanted = {id(p) for _, p in named} if known else set()
+    if not known:
+        return []
+    wanted = {id(p) for _, p in named}
     return [x for x in known if any(id(p) in wanted for _, p in x.named)]
 
 
