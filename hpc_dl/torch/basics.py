@@ -12,6 +12,10 @@ from hpc_dl.world import ProcessSet, current, init_framework, is_initialized
 from hpc_dl.world.devices import select_torch_device, torch_device
 from hpc_dl.world.state import CommunicatorLike
 
+# MKL detects the CPU in its first vector function, without a lock. If several threads make that
+# call, one may get a less accurate kernel, and the replicas diverge (pytorch/pytorch#188792).
+torch.ones(1, dtype=torch.float32, device="cpu").sqrt()
+
 
 def init(
     comm: CommunicatorLike = None,

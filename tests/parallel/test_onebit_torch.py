@@ -386,7 +386,7 @@ def test_rank_0_warns_once_of_error_feedback_with_adam(caplog):
         for _ in range(2):
             adam = torch.optim.RAdam(net.parameters())
             hvd.DistributedOptimizer(adam, compression="powersgd:rank=1")
-    said = sum("RAdam is not" in record.message for record in caplog.records)
+    said = sum("momentum of RAdam" in record.message for record in caplog.records)
     assert said == (current().comm.rank == 0)
 
 
