@@ -14,7 +14,7 @@ from hpc_dl.comm.kernels import as_int64, as_type, combine, is_integer, scale_in
 from hpc_dl.comm.protocol import ANY, Array, Communicator, Elastic, Op, T, Work
 from hpc_dl.comm.queue import CommQueue
 from hpc_dl.comm.stall import StallWatchdog
-from hpc_dl.comm.streams import keep_alive
+from hpc_dl.comm.streams import host_runs_ahead, keep_alive, submit_on_device
 from hpc_dl.core.arrays import concatenate, host_view, is_bfloat16, is_device_tensor
 from hpc_dl.errors import HpcDlError, OptionError, UnsupportedError
 
@@ -384,14 +384,14 @@ class BaseCommunicator(ABC):
         return work
 
     def _start(self, call: Callable[[], Any], x: Any, *others: Any) -> Work:
-        """Start a collective on ``x``: device collectives never go to the communication thread."""
-        if self.has_device_streams and is_device_tensor(x):
+        """Start a collective on ``x``, in a side stream or on the communication thread."""
+        if host_runs_ahead(self) and is_device_tensor(x):
 
             def in_side_stream() -> Any:
                 keep_alive(x, *others)
                 return call()
 
-            return self.launch(in_side_stream, x.device)
+            return submit_on_device(self, in_side_stream, x.device)
         return self._queue.submit(call)
 
     def owns(self, x: Array) -> bool:

@@ -39,6 +39,12 @@ class Choice(NamedTuple):
     """Whether users expect this choice, so that the log line can leave out the reason."""
 
 
+#: The choice in jobs that releases up to 0.4.0 gave to Horovod.
+INSTEAD_OF_HOROVOD = Choice(
+    "torch", "faster than this Horovod, which lacks the latest patches of `hpc-dl horovod build`"
+)
+
+
 def choose(framework: str | None = None) -> Choice:
     """Choose a communicator for this process.
 
@@ -66,9 +72,12 @@ def choose(framework: str | None = None) -> Choice:
     if launcher is None:
         return Choice("serial", f"started without a launcher{_idle_tasks()}")
     horovod = installed_horovod()
-    fits = horovod is not None and (
-        framework in horovod.frameworks if framework else bool(horovod.frameworks)
-    )
+    if horovod is None:
+        fits = False
+    elif framework:
+        fits = framework in horovod.frameworks
+    else:
+        fits = bool(horovod.frameworks)
     if launcher.name == "horovodrun":
         if fits:
             return Choice("horovod", "started by horovodrun", is_usual=True)
@@ -89,8 +98,11 @@ def choose(framework: str | None = None) -> Choice:
         reason = f"started by {launcher.name}; mpi4py is not installed"
     else:
         return _choose_without_horovod(launcher, framework, "MPI is faster than Horovod on CPUs")
-    problem = horovod_problem(framework or horovod.default_framework)
+    served = framework or horovod.default_framework
+    problem = horovod_problem(served)
     if not problem:
+        if on_gpus and torch_nccl_is_better(horovod, served) and gpu_backend():
+            return INSTEAD_OF_HOROVOD
         return Choice("horovod", reason)
     try:
         return Choice(_choose_without_horovod(launcher, framework, "").spec, problem)
@@ -99,6 +111,16 @@ def choose(framework: str | None = None) -> Choice:
             f"several ranks were started by {launcher.name}, but {problem}. Build mpi4py with "
             "`pip install --no-binary mpi4py mpi4py`, or run `hpc-dl horovod build`"
         ) from None
+
+
+def torch_nccl_is_better(horovod: "HorovodBuild", framework: str) -> bool:
+    """Return whether a job on GPUs should use torch's NCCL, although Horovod's would work."""
+    if framework != "torch":
+        return False
+    # A script that calls Horovod itself may rely on this package to initialize it.
+    if "horovod.torch" in sys.modules and "torch" not in own_horovod_imports:
+        return False
+    return not horovod.is_stream_ordered
 
 
 def _choose_without_horovod(launcher: Launcher, framework: str | None, why_mpi: str) -> Choice:
@@ -242,7 +264,9 @@ def gpu_backend() -> str:
     if (kind := gpu_type()) is None or not dist.is_available():
         return ""
     backend = default_backend(kind)
-    return backend if backend != "gloo" and dist.is_backend_available(backend) else ""
+    if backend != "gloo" and dist.is_backend_available(backend):
+        return backend
+    return ""
 
 
 class HorovodBuild(NamedTuple):
@@ -250,6 +274,8 @@ class HorovodBuild(NamedTuple):
 
     frameworks: frozenset[str]
     nccl: bool
+    is_stream_ordered: bool = False
+    """Whether PyTorch's collectives can return before the GPU has completed them."""
 
     @property
     def default_framework(self) -> str:
@@ -257,6 +283,8 @@ class HorovodBuild(NamedTuple):
         return "torch" if "torch" in self.frameworks else "tensorflow"
 
 
+#: The entry point that ``hpc-dl horovod build`` adds to an NCCL build for PyTorch.
+STREAM_ORDERED_CALL = "horovod_stream_ordered_call"
 #: Horovod's native library for each framework.
 _LIBRARIES = {"torch": "torch/mpi_lib_v2*.so", "tensorflow": "tensorflow/mpi_lib*.so"}
 
@@ -271,9 +299,10 @@ def installed_horovod() -> HorovodBuild | None:
     libraries = {
         framework: path for framework, pattern in _LIBRARIES.items() for path in home.glob(pattern)
     }
-    # An NCCL build references this symbol. Loading the library would also load its framework.
-    nccl = any(b"ncclAllReduce" in path.read_bytes() for path in libraries.values())
-    return HorovodBuild(frozenset(libraries), nccl)
+    # Search for the symbols, because loading a library would also load its framework.
+    code = b"".join(path.read_bytes() for path in libraries.values())
+    nccl = b"ncclAllReduce" in code
+    return HorovodBuild(frozenset(libraries), nccl, STREAM_ORDERED_CALL.encode() in code)
 
 
 #: The frameworks for which this package, and not the script, was the first to import Horovod.

@@ -11,8 +11,9 @@ import os
 import threading
 import time
 import weakref
+from collections import deque
 from collections.abc import Callable, Sequence
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from hpc_dl.comm.abort import end_job
 from hpc_dl.core.step_clock import clock
@@ -39,6 +40,15 @@ REMEDY = (
 _creation_order = itertools.count()
 
 
+class _DeviceCall(NamedTuple):
+    """A collective that has returned on the host, and may still be running on the device."""
+
+    number: int
+    name: str
+    description: str
+    is_running: Callable[[], bool]
+
+
 class StallWatchdog:
     """Monitors a communicator's current collective from a background thread."""
 
@@ -58,6 +68,7 @@ class StallWatchdog:
         self._checks: list[Callable[[float], str]] = []
         self._name, self.rank, self.size = name, rank, size
         self._current: tuple[str, Any] | None = None
+        self._on_device: deque[_DeviceCall] = deque()
         self._calls, self._created = 0, next(_creation_order)
         self._begun = 0.0
         """Start time of the current collective while a timeline is being recorded, and otherwise 0.
@@ -84,6 +95,21 @@ class StallWatchdog:
         if events is not None and self._begun and is_call:
             events.add(self.describe_call(), self._begun)
         self._current = None
+
+    def continue_on_device(self, is_running: Callable[[], bool]) -> None:
+        """Keep monitoring the current collective after ``end``, for a library without timeouts."""
+        while self._on_device and not self._on_device[0].is_running():
+            self._on_device.popleft()
+        name = "a collective" if self._current is None else self._current[0]
+        self._on_device.append(_DeviceCall(self._calls, name, self.describe_call(), is_running))
+
+    def wait_for_device(self) -> None:
+        """Block until the calls of ``continue_on_device`` have completed."""
+        while os.getpid() == self._process and self._oldest_on_device() is not None:
+            time.sleep(1e-3)
+
+    def _oldest_on_device(self) -> _DeviceCall | None:
+        return next((call for call in self._on_device.copy() if call.is_running()), None)
 
     def add_check(self, check: Callable[[float], str]) -> None:
         """Call ``check`` regularly, and end the job if it returns a report.
@@ -125,8 +151,14 @@ class StallWatchdog:
 
     def _check(self, last: "_Observation") -> None:
         """Warn or abort if the collective of the last observation is still running."""
+        on_device = self._oldest_on_device()
         # Not `_current` itself, which would keep a tensor in device memory until the next check.
-        current, now = None if self._current is None else self._calls, time.monotonic()
+        current = None
+        if on_device is not None:
+            current = on_device.number
+        elif self._current is not None:
+            current = self._calls
+        now = time.monotonic()
         if current is None or current != last.call:
             last.call, last.since, last.next_warning = current, now, self.warn_seconds
         waited = now - last.since
@@ -165,6 +197,12 @@ class StallWatchdog:
         return list_ranks(ranks) if ranks else ""
 
     def _report(self, waited: float) -> str:
+        if (call := self._oldest_on_device()) is not None:
+            return (
+                f"rank {self.rank} of {self.size} has waited {waited:.0f} s in {call.description} "
+                f"over {self._name!r}: all ranks have called it, but the GPU has not completed it. "
+                "Usual causes: a failed network link, or a GPU that hangs"
+            )
         late = self._late_ranks()
         verb = "has" if late.startswith("rank ") else "have"
         return (
@@ -193,6 +231,8 @@ def current_call() -> tuple[str, str] | None:
     with contextlib.suppress(RuntimeError):
         # The oldest communicator comes first, because it may delegate to newer ones.
         for watchdog in sorted(_open_watchdogs, key=lambda watchdog: watchdog._created):
+            if (on_device := watchdog._oldest_on_device()) is not None:
+                return f"{on_device.name} #{on_device.number}", ""
             if (current := watchdog._current) is not None:
                 call = watchdog.agreeing_on
                 name = current[0] if call is None else call.what

@@ -24,12 +24,23 @@ _gpus = functools.cache(gpu_module)
 def device_module() -> Any:
     """Return the accelerator's torch module once this process has initialized it, else None."""
     module = _gpus()
-    return module if hasattr(module, "is_initialized") and module.is_initialized() else None
+    if hasattr(module, "is_initialized") and module.is_initialized():
+        return module
+    return None
 
 
 def has_device_streams(comm: Communicator) -> bool:
     """Return whether ``comm`` only enqueues collectives on device tensors, as NCCL does."""
     return bool(getattr(comm, "has_device_streams", False))
+
+
+def host_runs_ahead(comm: Communicator) -> bool:
+    """Return whether a device collective returns before the device has completed it.
+
+    Besides communicators with device streams, that holds for a stream-ordered Horovod, whose calls
+    block the host only until all ranks have made them.
+    """
+    return has_device_streams(comm) or bool(getattr(comm, "is_stream_ordered", False))
 
 
 def disturbs_capture(comm: Communicator, device: Any) -> bool:
@@ -54,7 +65,8 @@ def seconds_of(call: Callable[[], object], device: Any = None) -> float:
         call()
         return time.perf_counter() - begin
     module = gpu_module(device)
-    start, end = module.Event(enable_timing=True), module.Event(enable_timing=True)
+    start = module.Event(enable_timing=True)
+    end = module.Event(enable_timing=True)
     start.record(module.current_stream(device))
     call()
     end.record(module.current_stream(device))
@@ -73,7 +85,9 @@ def submit_on_device(comm: Communicator, call: Callable[[], Any], device: Any = 
     """
     if not has_device_streams(comm):
         module = device_module()
-        return comm.submit(call if module is None else _as_caller(call, module, device))
+        if module is not None:
+            call = _as_caller(call, module, device)
+        return comm.submit(call)
     work: Work = comm.launch(call, device)  # type: ignore[attr-defined]
     return work
 
@@ -103,14 +117,17 @@ def keep_alive(*tensors: Any) -> None:
 
 def _as_caller(call: Callable[[], Any], module: Any, device: Any) -> Callable[[], Any]:
     """Wrap ``call`` to run on another thread with this thread's device and inference mode."""
-    torch, caller = sys.modules["torch"], threading.get_ident()
-    index, inference = _index(module, device), torch.is_inference_mode_enabled()
+    torch = sys.modules["torch"]
+    caller = threading.get_ident()
+    index = _index(module, device)
+    inference = torch.is_inference_mode_enabled()
 
     def run() -> Any:
         if threading.get_ident() != caller:
             # A new thread starts on device 0, where leaving a stream would create a context.
             module.set_device(index)
-        with torch.inference_mode() if inference else torch.no_grad():
+        mode = torch.inference_mode if inference else torch.no_grad
+        with mode():
             return call()
 
     return run
@@ -140,7 +157,8 @@ class StreamQueue(CommQueue):
         module = device_module()
         if module is None:
             return super().submit(call)
-        submit, device = super().submit, self._device
+        submit = super().submit
+        device = self._device
         return self._in_side_stream(
             call, lambda run: submit(_as_caller(run, module, device)), device
         )
@@ -160,7 +178,9 @@ class StreamQueue(CommQueue):
         index = _index(module, device)
         if index not in self._streams:
             self._streams[index] = module.Stream(index)
-        stream, ready, complete = self._streams[index], module.Event(), module.Event()
+        stream = self._streams[index]
+        ready = module.Event()
+        complete = module.Event()
         ready.record(module.current_stream(index))
 
         def in_stream() -> Any:
@@ -178,7 +198,10 @@ class StreamWork:
     """Handle of a call whose results the device may still be computing."""
 
     def __init__(self, work: Work, module: Any, complete: Any, index: int | None = None):
-        self._work, self._module, self._complete, self._index = work, module, complete, index
+        self._work = work
+        self._module = module
+        self._complete = complete
+        self._index = index
         self.is_awaited = False
         """Whether ``wait`` has been called, which may be long before the device is done."""
 
@@ -191,7 +214,8 @@ class StreamWork:
         self.is_awaited = True
         stream = self._module.current_stream(self._index)
         self._complete.wait(stream)
-        for x in result if isinstance(result, list) else [result]:
+        outputs = result if isinstance(result, list) else [result]
+        for x in outputs:
             if is_device_tensor(x):
                 x.record_stream(stream)  # It was allocated in the side stream.
         return result

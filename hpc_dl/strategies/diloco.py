@@ -11,7 +11,7 @@ from dataclasses import dataclass, fields
 from typing import Any, ClassVar
 
 from hpc_dl.comm import Work
-from hpc_dl.comm.streams import has_device_streams, submit_on_device
+from hpc_dl.comm.streams import host_runs_ahead, submit_on_device
 from hpc_dl.compress import Limits, Policy, only
 from hpc_dl.core.arrays.gpus import DeviceTimer
 from hpc_dl.errors import OptionError, UnsupportedError
@@ -197,8 +197,8 @@ class OuterRunner(GlobalModelRunner):
         """The number of steps that this rank has taken in the current round."""
         self._transfer: _Transfer | None = None
         self._wait_seconds = 0.0
-        has_streams = self._device is not None and has_device_streams(self._group.comm)
-        self._timer = DeviceTimer(self._device) if has_streams else None
+        runs_ahead = self._device is not None and host_runs_ahead(self._group.comm)
+        self._timer = DeviceTimer(self._device) if runs_ahead else None
 
     def _turn(self, index: int) -> int:
         """Return the step of a round after which a fragment is sent."""

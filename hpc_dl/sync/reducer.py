@@ -11,7 +11,13 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from hpc_dl.comm import Communicator, Op, Work
-from hpc_dl.comm.streams import disturbs_capture, has_device_streams, keep_alive, submit_on_device
+from hpc_dl.comm.streams import (
+    disturbs_capture,
+    has_device_streams,
+    host_runs_ahead,
+    keep_alive,
+    submit_on_device,
+)
 from hpc_dl.compress import Policy, Scheme
 from hpc_dl.compress.policy import WireFormat
 from hpc_dl.core.arrays import BucketLayout, Parameter, is_device_tensor, plan
@@ -77,25 +83,25 @@ class Reducer:
                 reduced without ``agree``.
         """
         self.layout = layout
-        self.buffers: list[Any] = (
-            [
+        if buffers is None:
+            buffers = [
                 comm.allocate(bucket.nbytes).view(bucket.dtype)[: bucket.size]
                 for bucket in layout.buckets
             ]
-            if buffers is None
-            else list(buffers)
-        )
-        self._comm, self._op, self._scale, self._agree = comm, op, scale, agree
+        self.buffers: list[Any] = list(buffers)
+        self._comm = comm
+        self._op = op
+        self._scale = scale
+        self._agree = agree
         self.compression = compression
         self._dense_bytes = layout.nbytes if dense_bytes is None else dense_bytes
-        count = len(self.buffers)
-        self.device = (
-            self.buffers[0].device if count and is_device_tensor(self.buffers[0]) else None
-        )
+        self.device: Any = None
         """The ``torch.device`` of the buckets; None if they are arrays on the host."""
+        if self.buffers and is_device_tensor(self.buffers[0]):
+            self.device = self.buffers[0].device
         self._skip_agreement = None if self.device is None else skip_agreement
         self._timer = None
-        if self.device is not None and has_device_streams(comm):
+        if self.device is not None and host_runs_ahead(comm):
             self._timer = DeviceTimer(self.device)
         self._submit: Callable[[Callable[[], object]], Work] = comm.submit
         if self.device is not None:
@@ -106,10 +112,12 @@ class Reducer:
             from hpc_dl.sync.repeatable_step import RepeatableStep
 
             self._repeatable = RepeatableStep(
-                elastic, self.buffers, compression, elastic.vote if confirm is None else confirm
+                elastic, self.buffers, compression, confirm or elastic.vote
             )
         self._next_zeros = 0
-        self._steps, self._bytes, self._waited = 0, 0, 0.0
+        self._steps = 0
+        self._bytes = 0
+        self._waited = 0.0
         self._begin_step()
 
     def _begin_step(self) -> None:
@@ -246,7 +254,8 @@ class Reducer:
         self._combine(bucket)
 
     def _combine(self, bucket: int) -> None:
-        buffer, compression = self.buffers[bucket], self._compression_of(bucket)
+        buffer = self.buffers[bucket]
+        compression = self._compression_of(bucket)
         keep_alive(buffer)  # After an error in backward, nothing waits for the reduction.
         if compression is not None:
             self._bytes += compression.run(bucket, buffer)
@@ -298,12 +307,13 @@ def make_reducer(
         compression = BucketCompression(
             comm, layout, schemes, op, scale, policy.limits, policy.seed, clock, device
         )
+    buffers = None if make_buffers is None else make_buffers(layout)
     return Reducer(
         comm,
         layout,
         op,
         scale,
-        None if make_buffers is None else make_buffers(layout),
+        buffers,
         agree,
         name,
         compression,
@@ -347,12 +357,12 @@ def plan_buckets(
         plain: Names of gradients that are never compressed or cast.
         overfill: Whether to fill buckets as DDP does; see ``hpc_dl.arrays.plan``.
     """
-    formats = {
-        p.name: WireFormat(p.dtype, None)
-        if p.name in plain
-        else policy.wire_format(p.name, p.shape, p.dtype)
-        for p in parameters
-    }
+    formats = {}
+    for p in parameters:
+        if p.name in plain:
+            formats[p.name] = WireFormat(p.dtype, None)
+        else:
+            formats[p.name] = policy.wire_format(p.name, p.shape, p.dtype)
     sent = [p._replace(dtype=formats[p.name].dtype) for p in parameters]
     schemes = {name: form.scheme for name, form in formats.items()}
     # As under DDP, a cast shrinks a device's buckets. If it merged them instead, twice as many

@@ -19,11 +19,11 @@ from hpc_dl.checkpoint import Checkpointer
 
 hvd.init()
 
-def train(directory, dies):
+def train(directory, dies, **options):
     torch.manual_seed(0)
-    model = torch.nn.Linear(200, 200).to(hvd.device())
+    model = torch.nn.Sequential(*(torch.nn.Linear(200, 200) for _ in range(8))).to(hvd.device())
     optimizer = torch.optim.Adam(model.parameters())
-    optimizer = hvd.DistributedOptimizer(optimizer, compression="int8", shard="optimizer")
+    optimizer = hvd.DistributedOptimizer(optimizer, **options)
 
     def steps(first):
         print(directory, "starts at", first, flush=True)
@@ -40,21 +40,30 @@ def train(directory, dies):
 
     with Checkpointer(directory) as checkpoint:
         checkpoint.track(model=model, optimizer=optimizer).run(steps)
-    print("weights", hashlib.sha1(model.weight.detach().cpu().numpy()).hexdigest(), flush=True)
+    print("weights", hashlib.sha1(model[0].weight.detach().cpu().numpy()).hexdigest(), flush=True)
 
-train("killed", dies=True)
-train("control", dies=False)
+train("killed", dies=True, **OPTIONS)
+train("control", dies=False, **OPTIONS)
 """
 
 
-def test_a_killed_job_resumes_with_the_weights_of_an_uninterrupted_one(launch):
-    output = launch(TRAINING, "--max-restarts=1")
-    assert "using Horovod on 2 ranks" in output
+@pytest.fixture(autouse=True)
+def _over_horovod(monkeypatch):
+    monkeypatch.setenv("HPC_DL_COMM", "horovod")
+
+
+@pytest.mark.parametrize(
+    ("ranks", "options"), [(3, {"compression": "int8", "shard": "optimizer"}), (4, {})], ids=str
+)
+def test_a_killed_job_resumes_with_the_weights_of_an_uninterrupted_one(launch, ranks, options):
+    script = f"OPTIONS = {options}{TRAINING}"
+    output = launch(script, "--max-restarts=1", ranks=ranks, HOROVOD_FUSION_THRESHOLD="400000")
+    assert f"using Horovod on {ranks} ranks" in output
     assert "killed starts at 4" in output
     assert "through the host" not in output
     assert "HOROVOD_GPU_OPERATIONS" not in output
     digests = re.findall(r"weights (\w{40})", output)
-    assert digests == digests[:1] * 4
+    assert digests == digests[:1] * 2 * ranks
 
 
 def test_ranks_that_share_a_gpu_are_refused(launch):
@@ -63,6 +72,124 @@ def test_ranks_that_share_a_gpu_are_refused(launch):
         script, "--max-restarts=0", fails=True, MOCK_GPU_COUNT="1", MOCK_GPU_EXCLUSIVE="0"
     )
     assert "ranks 0 and 1 use the same GPU" in output
+
+
+RUNS_AHEAD = """
+import ctypes
+import torch
+import hpc_dl.torch as hvd
+from hpc_dl.world import current
+
+hvd.init()
+mock = ctypes.CDLL(None)
+comms = current().comm, current().comm.split(0)  # They share a process set, so Horovod could fuse.
+buckets = [torch.empty(1000, dtype=torch.bfloat16, device=hvd.device()) for _ in range(20)]
+for comm in comms:
+    comm.allreduce(buckets[0])
+gate = ctypes.create_string_buffer(64)
+mock.sem_init(gate, 0, 0)
+mock.cudaLaunchHostFunc(None, mock.sem_wait, gate)
+works = [comms[i % 2].allreduce_async(bucket) for i, bucket in enumerate(buckets)]
+for work in works:
+    work.wait()
+assert not any(work.done() for work in works)
+assert mock.mockCount(b"ncclAllReduce") == 22
+assert mock.mockCount(b"ncclAllReduce bytes") == 22 * 2000
+mock.sem_post(gate)
+print("all enqueued")
+"""
+
+
+def test_buckets_reach_nccl_unfused_and_unwidened_while_the_gpu_is_busy(launch):
+    output = launch(
+        RUNS_AHEAD,
+        "--max-restarts=0",
+        MOCK_GPU_COMPUTE="0",
+        HOROVOD_CYCLE_TIME="200",
+        HPC_DL_STALL_ABORT_SECONDS="30",
+    )
+    assert output.count("all enqueued") == 2
+
+
+CUT_LINK = """
+import ctypes
+import torch
+import hpc_dl.torch as hvd
+
+hvd.init()
+weight = torch.nn.Parameter(torch.zeros(4, device=hvd.device()))
+optimizer = hvd.DistributedOptimizer(torch.optim.SGD([weight], 1.0))
+for step in range(6):
+    if (hvd.rank(), step) == (1, 3):
+        ctypes.CDLL(None).mockCutLinks()
+    optimizer.zero_grad()
+    weight.sum().backward()
+    optimizer.step()
+    weight.tolist()
+"""
+
+
+@pytest.mark.parametrize(
+    ("options", "variables", "report"),
+    [
+        ([], {"MOCK_NCCL_REMOTE_ERRORS": "1"}, "NCCL async error"),
+        ([], {"HPC_DL_STALL_ABORT_SECONDS": "15"}, r"allreduce.*the GPU has not completed it"),
+        (["--hang-timeout=20"], {}, r"allreduce #\d+"),
+    ],
+    ids=["error", "stall", "hang"],
+)
+def test_a_link_that_fails_in_flight_ends_the_job(launch, options, variables, report):
+    output = launch(CUT_LINK, "--max-restarts=0", *options, fails=True, **variables)
+    assert re.search(report, output)
+
+
+@pytest.fixture
+def unpatched(tmp_path, monkeypatch):
+    """Put a Horovod without stream-ordered calls on the path, and return its library."""
+    site = shutil.copytree(MOCK_HOROVOD, tmp_path / "site")
+    library = next(site.glob("horovod/torch/mpi_lib_v2*.so"))
+    code = library.read_bytes()
+    library.write_bytes(code.replace(b"horovod_stream_ordered", b"horovod_stream_removed"))
+    monkeypatch.setenv("PYTHONPATH", str(site))
+    libraries = f"{os.environ['LD_LIBRARY_PATH']}:{MOCK_HOROVOD.parents[1]}"
+    monkeypatch.setenv("LD_LIBRARY_PATH", libraries)
+    return library
+
+
+HOROVOD_SCRIPT = """
+import torch
+import hpc_dl.torch as hvd
+
+pair = hvd.ProcessSet([0, 2])
+hvd.init(process_sets=[pair])
+assert hvd.mpi_threads_supported() and hvd.mpi_enabled() and hvd.cuda_built()
+assert not hvd.gloo_enabled()
+x = torch.full((2,), 1 + hvd.rank(), dtype=torch.bfloat16, device=hvd.device())
+if pair.included():
+    assert hvd.allreduce(x, op=hvd.Sum, process_set=pair).tolist() == [4, 4]
+    assert hvd.reducescatter(x, op=hvd.Sum, process_set=pair).tolist() == [4]
+    assert hvd.allgather(x, process_set=pair).tolist() == [1, 1, 3, 3]
+    assert hvd.alltoall(x, process_set=pair).tolist() == [1, 3]
+    assert hvd.broadcast(x, 2, process_set=pair).tolist() == [3, 3]
+weight = torch.nn.Parameter(torch.zeros(4, device=hvd.device()))
+optimizer = hvd.DistributedOptimizer(torch.optim.SGD([weight], 1.0), strategy="hogwild")
+weight.sum().backward()
+optimizer.step()
+optimizer.finish()
+assert weight.max() < 0
+"""
+
+
+def test_process_sets(launch):
+    assert "four bytes" not in launch(HOROVOD_SCRIPT, "--max-restarts=0", ranks=3)
+
+
+@pytest.mark.usefixtures("unpatched")
+@pytest.mark.parametrize(
+    ("comm", "log"), [("horovod", "in four bytes"), ("auto", "using NCCL on 3 GPUs (faster than")]
+)
+def test_a_script_runs_unchanged_with_an_unpatched_horovod(launch, comm, log):
+    assert log in launch(HOROVOD_SCRIPT, "--max-restarts=0", ranks=3, HPC_DL_COMM=comm)
 
 
 REDUCE_SCATTER = """
@@ -97,11 +224,7 @@ def remove_gpu_reduce_scatter(library):
     library.write_bytes(code.replace(name, name.replace(b"NCCL", b"Gone")))
 
 
-def test_a_build_with_only_some_gpu_operations(launch, tmp_path):
-    site = shutil.copytree(MOCK_HOROVOD, tmp_path / "site")
-    remove_gpu_reduce_scatter(next(site.glob("horovod/torch/mpi_lib_v2*.so")))
-    libraries = f"{os.environ['LD_LIBRARY_PATH']}:{MOCK_HOROVOD.parents[1]}"
-    output = launch(
-        REDUCE_SCATTER, "--max-restarts=0", PYTHONPATH=str(site), LD_LIBRARY_PATH=libraries
-    )
+def test_a_build_with_only_some_gpu_operations(launch, unpatched):
+    remove_gpu_reduce_scatter(unpatched)
+    output = launch(REDUCE_SCATTER, "--max-restarts=0")
     assert "HOROVOD_GPU_OPERATIONS=NCCL" in output

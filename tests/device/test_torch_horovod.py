@@ -1,11 +1,11 @@
-"""Horovod's NCCL follows the caller's stream, and says when it widens a dtype."""
+"""Horovod's NCCL follows the caller's stream, and lets the host run ahead."""
 
 import pytest
 import torch
 
 import hpc_dl.torch as hvd
 from hpc_dl.comm import make
-from hpc_dl.comm.base import warn_once
+from hpc_dl.world import current
 
 pytestmark = [
     pytest.mark.system,
@@ -50,10 +50,34 @@ def test_all_ranks_may_pass_empty_tensors(name, device):
     assert CALLS[name](torch.ones(0, 3, device=device)).wait().shape == (0, 3)
 
 
-def test_the_log_says_that_bfloat16_is_summed_in_four_bytes(device, caplog):
-    warn_once.cache_clear()
-    x = torch.ones(1000, dtype=torch.bfloat16, device=device)
-    hvd.allgather(x)
-    assert "four bytes" not in caplog.text
-    assert hvd.allreduce(x).equal(x)
-    assert hvd.rank() or "four bytes" in caplog.text
+@pytest.fixture
+def _stream_ordered():
+    if not current().comm.is_stream_ordered:
+        pytest.skip("this Horovod lacks the patches of `hpc-dl horovod build`")
+
+
+@pytest.mark.usefixtures("_stream_ordered")
+def test_bfloat16_is_summed_as_by_torchs_nccl(device, writer):
+    torch.manual_seed(hvd.rank())
+    x = torch.randn(1000).to(device, torch.bfloat16)
+    ours = hvd.allreduce(x, op=hvd.Sum)
+    writer.allreduce(x)
+    assert ours.equal(x)
+
+
+@pytest.mark.usefixtures("_stream_ordered")
+@pytest.mark.parametrize(
+    "options",
+    [{"shard": "optimizer"}, {"shard": "gradients"}, {"compression": "int8"}],
+    ids=str,
+)
+def test_shards_and_payloads_need_no_synchronization(options, device, counted):
+    net = torch.nn.Linear(300, 300, device=device)
+    optimizer = torch.optim.SGD(net.parameters(), 0.1)
+    optimizer = hvd.DistributedOptimizer(optimizer, guard=False, **options)
+    for _ in range(8):  # The first steps plan the buckets, and compare the ranks' speeds.
+        with counted() as counts:
+            optimizer.zero_grad()
+            net(torch.ones(300, device=device)).sum().backward()
+            optimizer.step()
+    assert (counts.syncs, counts.to_host) == (0, 0), counts

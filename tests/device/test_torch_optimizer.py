@@ -15,6 +15,7 @@ pytestmark = [
     pytest.mark.system,
     pytest.mark.ranks(2, device="sim"),
     pytest.mark.ranks(2, device=("mock", "gpu"), suite="slow"),
+    pytest.mark.ranks(2, comm="horovod", device=("mock", "gpu"), suite="slow"),
 ]
 
 #: The replica guard reads the weights after steps 1, 2 and 10, and the ranks compare their step
@@ -58,8 +59,11 @@ def test_a_step_never_waits_for_the_device_and_agrees_once(compression, clip, de
     with counted() as counts:
         train(net, optimizer, data[WARMUP:], clip)
     assert (counts.syncs, counts.to_host, counts.to_device) == (0, 0, 0), counts
-    assert current().group.calls - before == STEPS
-    assert len(optimizer._synchronizer.buckets._reducers[0].buffers) > 2
+    buckets = len(optimizer._synchronizer.buckets._reducers[0].buffers)
+    assert buckets > 2
+    # Over Horovod, the communication thread agrees on each bucket; see the test of the order.
+    agreements = buckets if current().comm.name == "horovod" else 1
+    assert current().group.calls - before == STEPS * agreements
 
 
 def test_frozen_parameters_and_accumulation_need_no_synchronization(device, counted):
@@ -210,6 +214,12 @@ def test_only_a_repeated_order_of_collectives_goes_without_agreement(device):
         return skipped
 
     assert step("a", "norm", "a") == [False] * 3
+    if group.comm.name == "horovod":
+        # Horovod holds a call until all ranks make it, so a mismatch without agreement would hang.
+        assert step("a", "norm", "a") == [False] * 3
+        with pytest.raises(MismatchError, match="'norm'"):
+            step("a", "norm" if hvd.rank() else "a", "a")
+        return
     assert step("a", "norm", "a") == [True] * 3
     assert step("a", "a", "a") == [True, False, True]
     # Rank 0 repeats the last step. The others deviate, and stop on the host.

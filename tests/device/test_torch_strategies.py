@@ -306,7 +306,6 @@ def over_mpi():
 
 @pytest.mark.usefixtures("over_mpi")
 def test_strategies_over_mpi_go_through_the_host(device, warnings):
-    """Only this communicator has the shared memory that hogwild needs."""
     shared = Training(device, strategy="hogwild").run(0, 3).finish()
     assert equal_on_all_ranks(shared)
     assert furthest(shared, model()) > 0

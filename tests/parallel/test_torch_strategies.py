@@ -6,7 +6,7 @@ from torch_training import OPTIMIZERS, batch, equal_on_all_ranks, furthest, loss
 
 import hpc_dl.torch as hvd
 from hpc_dl.errors import OptionError
-from hpc_dl.strategies import make, names
+from hpc_dl.strategies import names
 from hpc_dl.world import current
 
 pytestmark = [
@@ -23,11 +23,6 @@ ROWS, STEPS = 24, 6
 @pytest.fixture(autouse=True, scope="module")
 def world():
     hvd.init()
-
-
-def served(spec: str) -> bool:
-    """Return whether the communicator of this launch supports a strategy."""
-    return hvd.size() == 1 or current().comm.name != "torch" or make(spec).name != "hogwild"
 
 
 def train(strategy, steps=STEPS, optimizer="sgd", compression="none", device="cpu"):
@@ -53,8 +48,6 @@ def train(strategy, steps=STEPS, optimizer="sgd", compression="none", device="cp
 @pytest.mark.parametrize("compression", ["none", "int8"])
 @pytest.mark.parametrize("name", names())
 def test_ranks_end_with_equal_weights_after_different_numbers_of_steps(name, compression, device):
-    if not served(name):
-        pytest.skip(f"{name}: this communicator has no messages, or no shared memory")
     if name == "sparseloco" and compression != "none":
         pytest.skip("sparseloco has its own codec")
     steps = 3 + 2 * hvd.rank() if name != "allreduce" else 3
@@ -76,8 +69,6 @@ def test_ranks_end_with_equal_weights_after_different_numbers_of_steps(name, com
     ],
 )
 def test_is_an_allreduce(spec, optimizer, device):
-    if not served(spec):
-        pytest.skip(f"{spec}: this communicator does not support it")
     net = train(spec, optimizer=optimizer, device=device)
     assert furthest(net, train(None, optimizer=optimizer)) < 1e-10
 

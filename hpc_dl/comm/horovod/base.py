@@ -57,8 +57,12 @@ class OverHorovod(ThroughHost):
             ranks: The global ranks of the set, in ascending order.
             label: Prefix of the collectives' names. It must be equal on all ranks of the set.
         """
-        self.hvd, self.binding, self.process_set = binding.hvd, binding, group
-        self.global_ranks, self._label, self._splits = ranks, label, 0
+        self.hvd = binding.hvd
+        self.binding = binding
+        self.process_set = group
+        self.global_ranks = ranks
+        self._label = label
+        self._splits = 0
 
     def call_name(self, collective: str) -> str:
         """Return Horovod's name for a call. Calls run one at a time, so they can reuse names."""
@@ -90,7 +94,7 @@ class OverHorovod(ThroughHost):
         """Log once that bfloat16 is not sent as it is."""
         warn_once(
             self.rank,
-            "Horovod cannot sum bfloat16, so these tensors travel as float32, in four bytes "
+            "this Horovod cannot sum bfloat16, so these tensors travel as float32, in four bytes "
             "instead of two. To avoid that, use hvd.init('torch')",
         )
 
@@ -121,7 +125,8 @@ class OverHorovod(ThroughHost):
                 "Horovod registers a process set with all ranks of the job, so a group of some "
                 "of them cannot be split; use the communicator 'mpi' or 'torch'"
             )
-        table = self.allgather_into_array(np.array([-1 if color is None else color, key], np.int64))
+        own_color = -1 if color is None else color
+        table = self.allgather_into_array(np.array([own_color, key], np.int64))
         members: dict[int, list[int]] = {}
         for rank in np.argsort(table[:, 1], kind="stable"):
             members.setdefault(int(table[rank, 0]), []).append(int(rank))

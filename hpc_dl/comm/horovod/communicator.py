@@ -23,8 +23,10 @@ class HorovodCommunicator(OverHorovod):
         super().__init__(ranks.index(binding.hvd.rank()), len(ranks))
         self._attach(binding, group, ranks, label)
         if len(ranks) == self.hvd.size():
-            self.local_rank, self.local_size = self.hvd.local_rank(), self.hvd.local_size()
-            self.cross_rank, self.cross_size = self.hvd.cross_rank(), self.hvd.cross_size()
+            self.local_rank = self.hvd.local_rank()
+            self.local_size = self.hvd.local_size()
+            self.cross_rank = self.hvd.cross_rank()
+            self.cross_size = self.hvd.cross_size()
             self.homogeneous = self.hvd.mpi_ops.is_homogeneous()
 
     def _allreduce(self, flat: Array, op: Op, scale: float) -> None:
@@ -48,17 +50,21 @@ class HorovodCommunicator(OverHorovod):
     def _allgather(self, x: Array) -> list[Array]:
         shape = x.shape[1:] if x.ndim else ()
         row_bytes = x.itemsize * int(np.prod(shape))
-        rows = self._allgather_into_array(np.array([len(x) if x.ndim else 1], np.int64)).ravel()
+        own_rows = len(x) if x.ndim else 1
+        rows = self._allgather_into_array(np.array([own_rows], np.int64)).ravel()
         if row_bytes == 0 or rows.sum() == 0:
             return [np.empty((int(n), *shape), x.dtype) for n in rows]
         sent = x.reshape(-1).view(np.uint8).reshape(-1, row_bytes)
         received = self.call_horovod(self.binding.allgather, "allgather", sent)
         whole = np.ascontiguousarray(received).reshape(-1).view(x.dtype).reshape(-1, *shape)
         arrays = np.split(whole, np.cumsum(rows)[:-1])
-        return [array.reshape(()) for array in arrays] if x.ndim == 0 else arrays
+        if x.ndim == 0:
+            return [array.reshape(()) for array in arrays]
+        return arrays
 
     def _alltoall(self, parts: list[Array]) -> list[Array]:
-        shape, dtype = parts[0].shape[1:], parts[0].dtype
+        shape = parts[0].shape[1:]
+        dtype = parts[0].dtype
         row_bytes = dtype.itemsize * int(np.prod(shape))
         rows = np.array([len(part) for part in parts], np.int32)
         # Horovod exchanges the counts itself, but must not be called without any data.

@@ -1,8 +1,9 @@
 """Collectives on torch's device tensors, over Horovod's NCCL.
 
 Horovod starts a collective after the work in the calling thread's stream, and blocks that thread
-until the result is complete. Asynchronous calls therefore run on the communication thread, in a
-side stream that waits for the caller's. Horovod itself orders the NCCL calls of all process sets.
+until the result is complete or, in ``stream_ordered.py``, until all ranks have made the call.
+Asynchronous calls therefore run on the communication thread, in a side stream that waits for the
+caller's. Horovod itself orders the NCCL calls of all process sets.
 """
 
 import os
@@ -14,6 +15,7 @@ import torch
 from torch import Tensor
 
 from hpc_dl.comm.base import Counts, warn_once
+from hpc_dl.comm.choice import STREAM_ORDERED_CALL
 from hpc_dl.comm.horovod.base import MAX_COUNT, REDUCIBLE, Binding, OverHorovod
 from hpc_dl.comm.protocol import Array, Op
 from hpc_dl.comm.streams import StreamQueue, keep_alive
@@ -34,6 +36,8 @@ class HorovodDeviceTensors(DeviceTensors, OverHorovod):
         super()._attach(binding, group, ranks, label)
         self._queue = StreamQueue(f"hpc_dl.{self.name}")
         self.keeps_device_tensors = bool(self.hvd.cuda_built() or self.hvd.rocm_built())
+        library = self.hvd.mpi_ops._basics.MPI_LIB_CTYPES
+        self.is_stream_ordered = hasattr(library, STREAM_ORDERED_CALL)
 
     def _why_host(self) -> str:
         return "this Horovod is built only for CPUs. Rebuild it, or use hvd.init('torch')"
@@ -45,7 +49,17 @@ class HorovodDeviceTensors(DeviceTensors, OverHorovod):
             self._devices = self._make_collectives(self.name)
 
     def _make_collectives(self, backend: str) -> DeviceCollectives:
-        return HorovodCollectives(self)
+        if not self.is_stream_ordered:
+            return HorovodCollectives(self)
+        from hpc_dl.comm.horovod.stream_ordered import StreamOrderedCollectives
+
+        return StreamOrderedCollectives(self)
+
+    def quiesce(self) -> None:
+        """Also wait for the GPU, because Horovod's shutdown destroys NCCL on all ranks."""
+        self._queue.close()
+        self.watchdog.wait_for_device()
+        super().quiesce()
 
     def _adasum_device(self, x: Any, scale: float) -> None:
         if self.local_size > 1 and self.hvd.nccl_built():
@@ -80,11 +94,12 @@ class HorovodCollectives(DeviceCollectives):
         super().__init__(None, comm.size)
         self._comm = comm
         self._binding: Any = comm.binding
+        self._reducible = frozenset(getattr(torch, name) for name in REDUCIBLE)
         self._returns_early = any(os.environ.get(name, "0") != "0" for name in _ASYNC_COMPLETION)
 
     def _allreduce(self, x: Tensor, op: Op, scale: float) -> None:
         sent = self._widened(x)
-        self._call(self._binding.allreduce, f"allreduce.{x.numel()}", sent, op, scale)
+        self._reduce_flat(sent, op, scale)
         if sent.dtype is not x.dtype:
             _copy(x, sent)
 
@@ -108,35 +123,49 @@ class HorovodCollectives(DeviceCollectives):
         _check_count(x.numel(), "reduce-scatter")
         sent = self._widened(x)
         with scaled(sent, out, scale):
-            _copy(out, self._call(self._binding.reduce_scatter, f"scatter.{x.numel()}", sent))
+            self._scatter_sum(out, sent)
 
     def broadcast(self, x: Tensor, root: int) -> None:
         for piece in as_bytes(x).split(MAX_COUNT):
-            self._call(self._binding.broadcast, "broadcast", piece, self._comm.global_ranks[root])
+            self._broadcast_bytes(piece, self._comm.global_ranks[root])
 
     def _allgather_into(self, out: Tensor, x: Tensor) -> None:
         if not out.numel():
             return
-        sent, rows, step = as_bytes(x), as_bytes(out).view(self._size, -1), MAX_COUNT // self._size
+        sent = as_bytes(x)
+        rows = as_bytes(out).view(self._size, -1)
+        step = MAX_COUNT // self._size
         for start in range(0, len(sent), step):
-            piece = sent[start : start + step]
-            whole = self._call(self._binding.allgather, f"allgather.{len(piece)}", piece)
-            _copy(rows[:, start : start + step], whole)
+            self._gather_bytes(rows[:, start : start + step], sent[start : start + step])
 
     def _alltoall_into(self, out: Tensor, x: Tensor, out_counts: Counts, in_counts: Counts) -> None:
         _check_count(max(out.nbytes, x.nbytes), "all-to-all")
         counts = np.full(self._size, x.numel() // self._size) if in_counts is None else in_counts
         # Horovod cannot take an empty tensor. It ignores elements beyond the sum of the counts.
-        sent = as_bytes(x if x.numel() else x.new_zeros(1))
-        whole, _ = self._call(
-            self._binding.alltoall, "alltoall", sent, np.array(counts) * x.itemsize
-        )
-        _copy(as_bytes(out), whole)
+        if not x.numel():
+            x = x.new_zeros(1)
+        self._exchange_bytes(as_bytes(out), as_bytes(x), np.array(counts) * x.itemsize)
+
+    def _reduce_flat(self, x: Tensor, op: Op, scale: float) -> None:
+        self._call(self._binding.allreduce, f"allreduce.{x.numel()}", x, op, scale)
+
+    def _scatter_sum(self, out: Tensor, x: Tensor) -> None:
+        _copy(out, self._call(self._binding.reduce_scatter, f"scatter.{x.numel()}", x))
+
+    def _broadcast_bytes(self, x: Tensor, global_root: int) -> None:
+        self._call(self._binding.broadcast, "broadcast", x, global_root)
+
+    def _gather_bytes(self, rows: Tensor, x: Tensor) -> None:
+        _copy(rows, self._call(self._binding.allgather, f"allgather.{len(x)}", x))
+
+    def _exchange_bytes(self, out: Tensor, x: Tensor, counts: Array) -> None:
+        whole, _ = self._call(self._binding.alltoall, "alltoall", x, counts)
+        _copy(out, whole)
 
     def _widened(self, x: Tensor) -> Tensor:
         """Return a tensor as a flat one of a dtype that Horovod can reduce."""
         flat = x.detach().view(-1)
-        if str(x.dtype).removeprefix("torch.") in REDUCIBLE:
+        if x.dtype in self._reducible:
             return flat
         if not x.is_floating_point():
             return flat.int()

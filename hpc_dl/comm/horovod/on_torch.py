@@ -14,7 +14,7 @@ from hpc_dl.comm.protocol import Array, Op
 from hpc_dl.core.arrays import is_device_tensor, torch_view
 
 #: Horovod's ops have the same names as ours, capitalized.
-_OPS = {op: getattr(hvd, op.capitalize()) for op in Op}
+OPS = {op: getattr(hvd, op.capitalize()) for op in Op}
 #: Seconds between the polls of a background thread.
 _POLL_SECONDS = 2e-4
 #: The library has this C++ type only if Horovod creates the operation, even after `strip`.
@@ -31,9 +31,11 @@ class TorchBinding:
     def allreduce(self, x: Any, op: Op, scale: float, name: str, group: Any) -> None:
         tensor = _tensor(x)
         # Scale 16-bit floats before the sum, which would overflow with many ranks.
-        before, after = (scale, 1.0) if tensor.dtype.itemsize == 2 else (1.0, scale)
-        factors = {"prescale_factor": before, "postscale_factor": after}
-        _wait(hvd.allreduce_async_(tensor, name=name, op=_OPS[op], process_set=group, **factors))
+        if tensor.dtype.itemsize == 2:
+            factors = {"prescale_factor": scale}
+        else:
+            factors = {"postscale_factor": scale}
+        _wait(hvd.allreduce_async_(tensor, name=name, op=OPS[op], process_set=group, **factors))
 
     def broadcast(self, x: Any, root: int, name: str, group: Any) -> None:
         _wait(hvd.broadcast_async_(_tensor(x), root, name=name, process_set=group))
@@ -45,7 +47,9 @@ class TorchBinding:
     def alltoall(self, x: Any, rows: Array, name: str, group: Any) -> tuple[Any, Array]:
         splits = torch_view(rows.astype(np.int32))
         output, counts = _wait(hvd.alltoall_async(_tensor(x), splits, name=name, process_set=group))
-        return output if is_device_tensor(x) else output.numpy(), counts.numpy()
+        if not is_device_tensor(x):
+            output = output.numpy()
+        return output, counts.numpy()
 
     @functools.cached_property
     def has_gpu_reduce_scatter(self) -> bool:

@@ -17,7 +17,7 @@ import torch.distributed as dist
 
 from hpc_dl.comm import Communicator, Op, SerialCommunicator
 from hpc_dl.comm.small_collectives import differs_across_ranks
-from hpc_dl.comm.streams import has_device_streams, is_resident, submit_on_device
+from hpc_dl.comm.streams import host_runs_ahead, is_resident, submit_on_device
 from hpc_dl.compress import Policy
 from hpc_dl.compress.device import stays_on_device
 from hpc_dl.core.arrays import Bucket, BucketLayout, Parameter, host_view, is_host_device
@@ -280,7 +280,7 @@ class DdpReduction:
         """Times the wait for the gradients, where the host only enqueues their reduction."""
         self._end = StepEnd(self._group, self._compression, records=False)
         device = named[0][1].device
-        if not is_host_device(device) and has_device_streams(self._group.comm):
+        if not is_host_device(device) and host_runs_ahead(self._group.comm):
             self._timer = DeviceTimer(device)
 
     def start(self, bucket: GradBucket) -> Result:

@@ -52,7 +52,8 @@ PRESENCE = "presence flags"
 LARGE_BYTES = 64 * 1024
 #: On an accelerator, gradients wait for a fused copy until they are this fraction of all gradients,
 #: or have this many bytes if that is more. Until then they take memory besides their bucket's.
-DEVICE_BATCH_FRACTION, DEVICE_BATCH_BYTES = 1 / 128, 1 << 20
+DEVICE_BATCH_FRACTION = 1 / 128
+DEVICE_BATCH_BYTES = 1 << 20
 #: The encodings of True and False with which each op reveals whether any rank's flag is True.
 _FLAG_VALUES = {Op.MIN: (-1.0, 0.0), Op.PRODUCT: (0.0, 1.0)}
 
@@ -82,15 +83,20 @@ class BucketOptions(NamedTuple):
         # parameters that are unfrozen later.
         counted = isinstance(options.groups, int)
         members = [(name, p) for name, p in named if p.requires_grad or not counted]
-        one_bit = as_one_bit(optimizer)
+        steps_taken = None
+        if (one_bit := as_one_bit(optimizer)) is not None:
+            steps_taken = partial(getattr, one_bit, "steps")
+        rates = None
+        if options.guard:
+            rates = partial(_learning_rates, weakref.ref(optimizer))
         return cls(
             options.op,
             options.compression,
             options.predivide,
             group_names(options.groups, [name for name, _ in members], [p for _, p in members]),
             options.sparse_as_dense,
-            None if one_bit is None else lambda: one_bit.steps,
-            partial(_learning_rates, weakref.ref(optimizer)) if options.guard else None,
+            steps_taken,
+            rates,
         )
 
     def rates_to_compare(self) -> str:
@@ -127,8 +133,12 @@ class GradientBuckets:
             capacity: The size in bytes at which a bucket is closed.
             is_repeated: Returns whether the step has been reduced before.
         """
-        self._group, self._options, self._compression = group, options, compression
-        self._call, self._capacity, self._is_repeated = call, capacity, is_repeated
+        self._group = group
+        self._options = options
+        self._compression = compression
+        self._call = call
+        self._capacity = capacity
+        self._is_repeated = is_repeated
         self.reducers: list[Reducer] = []
         self.slots: dict[torch.Tensor, GradientSlot] = {}
         self.flat: dict[BucketKey, tuple[torch.Tensor, int]] = {}
@@ -139,7 +149,8 @@ class GradientBuckets:
         devices = list(dict.fromkeys(device_of.values()))
         for device in devices:
             members = [(name, p) for name, p in named if device_of[p] == device]
-            self._add(device, members, len(named) if device == devices[-1] else None)
+            flags = len(named) if device == devices[-1] else None
+            self._add(device, members, flags)
         self.slots = {p: self.slots[p] for _, p in named}
         self.batches = self._plan_batches()
         """For each gradient, the number of gradients, starting with it, that move together."""
@@ -148,10 +159,16 @@ class GradientBuckets:
         last = {(id(slot.reducer), slot.bucket): p for p, slot in self.slots.items()}
         total = sum(p.nbytes for p in self.slots)
         limit = max(DEVICE_BATCH_BYTES, DEVICE_BATCH_FRACTION * total)
-        full, sizes, waiting = {*last.values()}, list[int](), 0
+        full = {*last.values()}
+        sizes = list[int]()
+        waiting = 0
         for number, (p, slot) in enumerate(self.slots.items(), 1):
             waiting += p.nbytes
-            if p in full or (slot.view.nbytes >= LARGE_BYTES if p.is_cpu else waiting >= limit):
+            if p.is_cpu:
+                is_large = slot.view.nbytes >= LARGE_BYTES
+            else:
+                is_large = waiting >= limit
+            if p in full or is_large:
                 sizes += range(number - len(sizes), 0, -1)
                 waiting = 0
         return sizes
@@ -174,17 +191,32 @@ class GradientBuckets:
         Args:
             flags: The total number of gradients, if this device holds the presence flags.
         """
-        options, policy = self._options, self._compression.policy
+        options = self._options
+        policy = self._compression.policy
         parameters = [described(name, p) for name, p in named]
-        groups = options.groups
+        groups = list(options.groups)
         if flags is not None:
             last = parameters[-1]
             parameters.append(Parameter(PRESENCE, (flags + 1,), policy.wire_format(*last).dtype))
-            groups = tuple((*g, PRESENCE) if last.name in g else g for g in groups)
+            for index, names in enumerate(groups):
+                if last.name in names:
+                    groups[index] = (*names, PRESENCE)
         on_host = is_host_device(device)
         call = self._call._replace(name=f"{self._call.name}.{len(self.reducers)}")
-        compression, is_repeated = self._compression, self._is_repeated
+        compression = self._compression
+        is_repeated = self._is_repeated
         again = call._replace(repeated=True)
+
+        def agree() -> object:
+            if is_repeated():
+                return compression.agree(again)
+            return compression.agree(call)
+
+        accelerator = None
+        make_buffers = None
+        if not on_host:
+            accelerator = device
+            make_buffers = partial(device_buffers, device)
         reducer = make_reducer(
             self._group.comm,
             parameters,
@@ -194,25 +226,28 @@ class GradientBuckets:
             groups=groups,
             plain=(PRESENCE,),
             scale=options.predivide,
-            make_buffers=None if on_host else lambda layout: device_buffers(device, layout),
-            agree=lambda: compression.agree(again if is_repeated() else call),
+            make_buffers=make_buffers,
+            agree=agree,
             confirm=self._group.confirm,
             skip_agreement=partial(self._group.skip_agreement, call.name),
             clock=options.clock,
-            device=None if on_host else device,
+            device=accelerator,
         )
         self._group.register(call.name, reducer)
         self.reducers.append(reducer)
         compression.add_reducer(call.name, reducer)
         compression.attach_reducer(reducer)
-        views, places = reducer.views(), reducer.layout.place()
+        views = reducer.views()
+        places = reducer.layout.place()
         strided = set() if on_host else self._keep_strides(named)
         for name, p in named:
             strides = p.stride() if name in strided else None
             self.slots[p] = GradientSlot.of(reducer, places[name][0], views[name], p, strides)
         if flags is not None:
             self.presence = PresenceFlags(options.op, views[PRESENCE])
-        for number, bucket in enumerate(() if on_host else reducer.layout.buckets):
+        if on_host:
+            return
+        for number, bucket in enumerate(reducer.layout.buckets):
             is_compressed = reducer.compression is not None and reducer.compression.covers(number)
             if not is_compressed:
                 count = sum(p.name != PRESENCE for p in bucket.parameters)  # The flags come last.
@@ -299,11 +334,10 @@ class GradientSlot:
 
 def _view(buffer: Any, p: torch.Tensor, strides: tuple[int, ...] | None) -> torch.Tensor:
     # `data` has a version counter of its own.
-    flat = torch_view(buffer) if isinstance(buffer, np.ndarray) else buffer.data
-    view: torch.Tensor = (
-        flat.view(p.shape) if strides is None else flat.as_strided(p.shape, strides)
-    )
-    return view
+    flat: torch.Tensor = torch_view(buffer) if isinstance(buffer, np.ndarray) else buffer.data
+    if strides is None:
+        return flat.view(p.shape)
+    return flat.as_strided(p.shape, strides)
 
 
 class PresenceFlags:
@@ -390,9 +424,12 @@ class BucketReduction(GradientReduction):
         Raises:
             MismatchError: On all ranks, if names, shapes or dtypes differ.
         """
-        self._named, self._group, self._options = list(named), group, options
+        self._named = list(named)
+        self._group = group
+        self._options = options
         self._names = {p: name for name, p in named}
-        compression = self._compression = OptimizerCompression(group, options.policy)
+        compression = OptimizerCompression(group, options.policy)
+        self._compression = compression
         follow_loss_scale(compression, self._names)
         self._end = StepEnd(group, compression)
         self._timed_device = named[0][1].device if named else None
@@ -405,7 +442,8 @@ class BucketReduction(GradientReduction):
             compare=False,
         )
         """Reduces the gradients that have no bucket."""
-        self._label, self.observers = self._unfused.label, self._unfused.observers
+        self._label = self._unfused.label
+        self.observers = self._unfused.observers
         self._device: torch.device | None = None
         """The accelerator that holds all dense gradients, if there is one."""
         self._order: list[str] = []
@@ -430,7 +468,8 @@ class BucketReduction(GradientReduction):
         """The last seen ``Group.generation``, which changes when new ranks are admitted."""
         self._layouts = 0
         """How often buckets were laid out in this generation; part of their names."""
-        self._stepped, self._loaded = False, False
+        self._stepped = False
+        self._loaded = False
         self._warned_of_discarded = False
         self._check_parameters()
 
@@ -506,12 +545,14 @@ class BucketReduction(GradientReduction):
             # Ranks may send buckets before or after the script has changed the learning rates.
             self._compression.rates = self._options.rates_to_compare()
         filled: list[GradientSlot] = []
-        slots, moved = self._slots, self._moved
+        slots = self._slots
+        moved = self._moved
         # Grouped by dtype, because older versions of torch mix up dtypes on GPUs (pytorch #173383).
         views = defaultdict[torch.dtype, list[torch.Tensor]](list)
         grads = defaultdict[torch.dtype, list[torch.Tensor]](list)
         for p in parameters:
-            slot, grad = slots.get(p), p.grad
+            slot = slots.get(p)
+            grad = p.grad
             if slot is None:
                 continue
             moved.append(p)
@@ -521,9 +562,11 @@ class BucketReduction(GradientReduction):
             if grad is None or p in absent:
                 slot.view.zero_()
             elif grad is not shared:
-                dtype, is_sparse = slot.bucket_type[0], grad.is_sparse
+                dtype = slot.bucket_type[0]
+                is_sparse = grad.is_sparse
                 views[dtype].append(slot.view)
-                grads[dtype].append(to_dense(grad) if is_sparse else grad)
+                dense = to_dense(grad) if is_sparse else grad
+                grads[dtype].append(dense)
                 if shared is None or (is_sparse and not self._options.sparse_as_dense):
                     self._copied.append((p, slot))
                 else:
@@ -586,7 +629,8 @@ class BucketReduction(GradientReduction):
             if p.requires_grad:
                 p.grad = result if result._nnz() else None
         thawed = self._reduce_thawed(hooked)
-        self._stepped, self._loaded = True, False
+        self._stepped = True
+        self._loaded = False
         if (thawed or self._outdated) and self._group.none_joined():
             self._check_parameters()
             changed = True
@@ -599,7 +643,10 @@ class BucketReduction(GradientReduction):
     def _write_presence(self, absent: set[torch.Tensor], incomplete: bool) -> None:
         """Mark in the last bucket which gradients this rank has."""
         if self._presence is not None:
-            numbers = [i for i, p in enumerate(self._slots) if p in absent] if absent else []
+            if absent:
+                numbers = [i for i, p in enumerate(self._slots) if p in absent]
+            else:
+                numbers = []
             self._presence.write(numbers, incomplete)
 
     def _read_presence(
@@ -617,7 +664,8 @@ class BucketReduction(GradientReduction):
         if absent:
             any_incomplete, numbers = self._presence.read()
         else:
-            any_incomplete, numbers = self._presence.incomplete(), []
+            any_incomplete = self._presence.incomplete()
+            numbers = []
         if self._tracks_incomplete is None:
             self._tracks_incomplete = any_incomplete
         parameters = list(self._slots) if numbers else []
@@ -629,8 +677,10 @@ class BucketReduction(GradientReduction):
 
     def _states_of(self, absent: set[torch.Tensor]) -> "list[tuple[BucketCompression, Snapshot]]":
         """Snapshot the compression state of gradients that may be missing on all ranks."""
+        if not absent:
+            return []
         states = []
-        for reducer in self._reducers if absent else ():
+        for reducer in self._reducers:
             names = {self._names[p] for p in absent}.intersection(compressed_names(reducer))
             if names and reducer.compression is not None:
                 states.append((reducer.compression, reducer.compression.snapshot(names)))
@@ -644,7 +694,9 @@ class BucketReduction(GradientReduction):
         """Return the accelerator that holds all gradients, if there is one."""
         devices = {p.device for p in self._slots}
         device = devices.pop() if len(devices) == 1 else None
-        return device if device is not None and not is_host_device(device) else None
+        if device is not None and not is_host_device(device):
+            return device
+        return None
 
     @property
     def bucket_bytes(self) -> int:
@@ -665,7 +717,8 @@ class BucketReduction(GradientReduction):
         # A fused copy needs one pair of dtypes, and equal strides.
         fused = defaultdict[object, list[tuple[torch.Tensor, torch.Tensor]]](list)
         for p, slot in self._copied:
-            view, grad = slot.view, p.grad
+            view = slot.view
+            grad = p.grad
             assert grad is not None
             if not grad.is_sparse:
                 fits = grad.stride() == view.stride()
@@ -715,9 +768,16 @@ class BucketReduction(GradientReduction):
             return
         self._generation = generation
         self._compression.detach_reducers()
-        self._planned, self._order, self._layouts = False, [], 0
-        self._reducers, self._slots, self._batches, self._sparse = [], {}, [], []
-        self._presence, self._tracks_incomplete, self._flat = None, None, {}
+        self._planned = False
+        self._order = []
+        self._layouts = 0
+        self._reducers = []
+        self._slots = {}
+        self._batches = []
+        self._sparse = []
+        self._presence = None
+        self._tracks_incomplete = None
+        self._flat = {}
         self._forget_moved()
 
     # --- the plan -------------------------------------------------------------------
@@ -760,7 +820,8 @@ class BucketReduction(GradientReduction):
 
     def _lay_out(self, dense: list[str]) -> None:
         """Create the buckets for the dense gradients, in the given order."""
-        by_name, unfused = dict(self._named), self._unfused
+        by_name = dict(self._named)
+        unfused = self._unfused
         self._layouts += 1
         buckets = GradientBuckets(
             [(name, by_name[name]) for name in dense],
@@ -771,8 +832,10 @@ class BucketReduction(GradientReduction):
             self.bucket_bytes,
             lambda: unfused.is_repeated,  # The reducers must not keep `self` alive.
         )
-        self._reducers, self._slots = buckets.reducers, buckets.slots
-        self._batches, self._flat = buckets.batches, buckets.flat
+        self._reducers = buckets.reducers
+        self._slots = buckets.slots
+        self._batches = buckets.batches
+        self._flat = buckets.flat
         self._presence = buckets.presence
         self._device = self._common_device()
         self._outdated = False
@@ -804,7 +867,8 @@ class BucketReduction(GradientReduction):
             )
         else:
             self.begin_from(saved)
-        self._stepped, self._loaded = False, bool(saved)
+        self._stepped = False
+        self._loaded = bool(saved)
 
     @property
     def is_new(self) -> bool:
@@ -821,7 +885,8 @@ class BucketReduction(GradientReduction):
         """Continue from another reduction, which covered a subset of these parameters."""
         self._compression.continue_from(other._compression, [name for name, _ in self._named])
         self._unfused.add_traffic(other._unfused.traffic())
-        self._stepped, self._loaded = other._stepped, other._loaded
+        self._stepped = other._stepped
+        self._loaded = other._loaded
 
     def discard_residuals(self) -> bool:
         """Discard the residuals of steps since the last load; return whether any was nonzero."""
