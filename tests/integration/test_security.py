@@ -149,8 +149,9 @@ def test_the_ports_of_staging(tmp_path: Path) -> None:
     try:
         assert rejects_another_secret("127.0.0.1", nodes.port)
         nodes.wait_for_agents(lambda: agent.poll() is None)
-        (address,) = listeners(agent.pid)
-        assert rejects_another_secret(*address)
+        ((host, port),) = listeners(agent.pid)
+        assert host == "0.0.0.0"  # It does not know at which address other nodes would reach it.
+        assert rejects_another_secret("127.0.0.1", port)
     finally:
         nodes.end(False)
         agent.wait(60)

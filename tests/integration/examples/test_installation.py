@@ -50,7 +50,7 @@ def run(folder: Path, *command: str | Path, code: int = 0, **variables: str) -> 
 def distribution(kind: str, folder: Path) -> str:
     """Return the argument of ``pip install`` for the last commit."""
     if kind == "git":
-        return f"hpc_dl @ git+{ROOT.as_uri()}"
+        return f"git+{ROOT.as_uri()}"
     run(folder, "git", "clone", "--quiet", ROOT, "clone")
     build = f"from setuptools import build_meta; build_meta.build_{kind}('../dist')"
     run(folder / "clone", sys.executable, "-c", build)
