@@ -19,6 +19,7 @@ import xxhash
 
 from hpc_dl.checkpoint.format.files import (
     StorageError,
+    check_manifest_size,
     digest_of,
     disk_error,
     exists,
@@ -135,10 +136,19 @@ class Store:
         """Complete a checkpoint by writing its manifest, after all ranks have written their files.
 
         Raises:
-            CheckpointError: The manifest cannot be written.
+            CheckpointError: The manifest cannot be written, or a restore would refuse it.
         """
         self._check_lock()
         text = manifest.encode()
+        # Once committed, it displaces older checkpoints, so it must pass the reader's checks now.
+        try:
+            check_manifest_size(text)
+            Manifest.decode(text)
+        except CheckpointError as error:
+            raise CheckpointError(
+                f"{folder} is not saved, because it could not be read back: {error}. Older "
+                "checkpoints are kept"
+            ) from error
         write_durably(folder / MANIFEST, [text])
         self._finite[folder] = xxhash.xxh3_128_digest(text), manifest.divergence is None
         self._writing.discard(folder)

@@ -16,8 +16,9 @@ import pytest
 from fuzz import targets
 from fuzz.targets import GOLDEN, SEPARATOR, TARGETS, is_accepted
 
+from hpc_dl.checkpoint import Checkpointer
 from hpc_dl.checkpoint.format.files import StorageError
-from hpc_dl.checkpoint.format.manifest import Manifest
+from hpc_dl.checkpoint.format.manifest import FileRecord, Manifest
 from hpc_dl.checkpoint.node_local.restore import checkpoints_on_node
 from hpc_dl.checkpoint.store import Store
 from hpc_dl.core.framework_variables import expand_counts, expand_hosts
@@ -26,7 +27,7 @@ from hpc_dl.data.packed.index import encode_index, verify_shard
 from hpc_dl.data.packed.manifest import read_manifest
 from hpc_dl.data.packing.options import PackOptions
 from hpc_dl.data.packing.readers.csv_tables import read_csv
-from hpc_dl.errors import HpcDlError, OptionError
+from hpc_dl.errors import CheckpointError, HpcDlError, OptionError
 from hpc_dl.launch.driver.hostfile import read_host_list, read_hostfile
 
 pytestmark = pytest.mark.system
@@ -159,6 +160,30 @@ def test_a_manifest_above_the_limit_is_not_skipped(monkeypatch) -> None:
     monkeypatch.setattr("hpc_dl.checkpoint.format.files.LARGEST_MANIFEST", 100)
     with pytest.raises(StorageError, match=r"manifest\.json.*larger than.*not skipped"):
         Store(GOLDEN / "stored/0.3.0/checkpoints").entries()
+
+
+@pytest.mark.parametrize("is_local", [False, True])
+def test_a_manifest_above_the_limit_is_not_saved(is_local, tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr("hpc_dl.checkpoint.format.files.LARGEST_MANIFEST", 100_000)
+    values = {"w": np.ones(1)}
+    local = tmp_path / "local" if is_local else None
+    with Checkpointer(tmp_path / "run", keep=1, async_save=False, node_local=local) as checkpoint:
+        checkpoint.track(values=values).save(1)
+        values["w" * 100_000] = np.ones(1)
+        with pytest.raises(CheckpointError, match=r"could not be read back.*100,000"):
+            checkpoint.save(2)
+        del values["w" * 100_000]
+        assert checkpoint.restore() == 1
+    assert not list(tmp_path.rglob("step-000000002.*"))
+
+
+def test_a_manifest_that_the_reader_would_refuse_is_not_saved(tmp_path) -> None:
+    store = Store(tmp_path)
+    labels = {2: "a", 10: "b"}  # As the strings of JSON, these keys have another order.
+    manifest = Manifest(1, 1, (FileRecord("shard", 0, ""),), {}, {"labels": labels})
+    with pytest.raises(CheckpointError, match="could not be read back"):
+        store.commit(store.begin(1), manifest)
+    assert not store.contents().unreadable
 
 
 def verify_checkpoint(path: Path) -> None:

@@ -109,6 +109,15 @@ def read_file(path: Path) -> bytes:
         raise disk_error("read", path, error) from error
 
 
+def check_manifest_size(text: bytes) -> None:
+    """Raise a `CheckpointError` if `read_file` would refuse a manifest."""
+    if len(text) > LARGEST_MANIFEST:
+        raise CheckpointError(
+            f"its manifest has {len(text):,} bytes, and the limit is {LARGEST_MANIFEST:,}; store "
+            "long lists as arrays, and combine small tensors into larger ones"
+        )
+
+
 def write_durably(path: Path, chunks: Chunks | Callable[[], Chunks]) -> Written:
     """Write a file atomically and durably, and return its length and hash.
 
