@@ -246,7 +246,8 @@ class Run:
         return self
 
     def __exit__(self, *error: object) -> None:
-        self._has_raised = any(error)
+        exits_cleanly = any(isinstance(x, SystemExit) and x.code in (0, None) for x in error)
+        self._has_raised = any(error) and not exits_cleanly
         self.close()
 
     def _done(self, since: tuple[int, float]) -> tuple[int, float]:

@@ -245,3 +245,40 @@ report(2, loss=0.5)
         connections[0].close()
     assert f"the tracker {name} did not finish in time" in errors
     assert json.loads(Path("run/summary.json").read_text())["steps"] == 2
+
+
+#: Logs to a W&B run of its own. In step 2, SIGTERM reaches the service, and optionally the rank.
+OWN_WANDB_RUN = """
+import signal, sys
+import psutil, wandb
+from hpc_dl.checkpoint import Checkpointer
+wandb.init(mode="offline")
+with Checkpointer("checkpoints", every_steps=2).track(values={"best": 1}) as checkpoint:
+    for step in range(1, 100):
+        if step == 2:
+            if sys.argv[1] == "True":
+                signal.raise_signal(signal.SIGTERM)
+            (service,) = (x for x in psutil.Process().children() if x.name() == "wandb-core")
+            service.terminate()
+            service.wait(100)
+        print("step", step)
+        wandb.log({"loss": 1 / step})
+        wandb.summary["best"] = step
+        checkpoint.step(step)
+"""
+
+
+@pytest.mark.parametrize("is_cancelled", [True, False])
+def test_a_cancelled_script_saves_although_it_logs_to_wandb(is_cancelled: bool) -> None:
+    done = subprocess.run(
+        [sys.executable, "-c", OWN_WANDB_RUN, str(is_cancelled)],
+        env={**os.environ, "SLURM_JOB_ID": "1", "SLURM_JOB_END_TIME": str(2**32)},
+        capture_output=True,
+        text=True,
+        timeout=150,
+        check=False,
+    )
+    # Without a cancellation, the loss of the service remains the script's error.
+    assert done.returncode == (75 if is_cancelled else 1), done.stderr
+    assert any(Path("checkpoints").glob("step-*/manifest.json")) == is_cancelled
+    assert done.stderr.count("the service of wandb") == is_cancelled

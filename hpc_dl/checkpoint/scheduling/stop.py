@@ -26,6 +26,9 @@ SHUTDOWN_SECONDS = 10.0
 #: After a requested save, training runs for this many times its duration before the next one.
 _TRAINING_PER_SAVE = 10
 
+#: The stop signals that any watcher of this process has received.
+_received: set[int] = set()
+
 
 class Reason(IntEnum):
     """A reason to stop. The ranks agree on the largest, and 0 means none."""
@@ -88,9 +91,10 @@ class StopWatcher:
         if stop_requests.unanswered:
             self._reason = Reason(stop_requests.unanswered.pop())
         if self.is_in_slurm:
-            from hpc_dl.core.stopping.children import protect_children
+            from hpc_dl.core.stopping.children import outlive_wandb_service, protect_children
 
             protect_children()
+            outlive_wandb_service.install(lambda: signal.SIGTERM in _received)
         for number in SIGNALS:
             previous = signal.getsignal(number)
             if stop_requests.is_ignored_by_user(number):
@@ -189,6 +193,7 @@ class StopWatcher:
         if number == SAVE_SIGNAL:
             self._save_requested = True
             return
+        _received.add(number)
         if signal.getsignal(number) == self._handle:
             stop_requests.intercepted.add(number)
         now = self._now()

@@ -351,3 +351,12 @@ def test_metrics_of_a_full_disk_are_written_later(
         assert read_metrics(path) == []
         run.record({"loss": 0.5})
     assert [record["loss"] for record in read_metrics(path)] == [1.0, 0.5]
+
+
+@pytest.mark.parametrize(("code", "complete"), [(0, True), (None, True), (1, False), ("", False)])
+def test_the_exit_code_tells_the_trackers_how_a_run_ended(code, complete, tmp_path, monkeypatch):
+    told = []
+    monkeypatch.setattr("hpc_dl.observe.trackers.Trackers.close", lambda _, x: told.append(x))
+    with pytest.raises(SystemExit), Run(tmp_path, 1, 1, screen(terminal=False)):
+        raise SystemExit(code)
+    assert told == [complete]
