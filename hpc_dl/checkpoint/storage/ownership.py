@@ -26,12 +26,16 @@ from hpc_dl.observe.sources import source_checksums
 
 log = logging.getLogger("hpc_dl.checkpoint")
 
+#: The entry of a checkpoint's facts that holds the `_hydra_trial`.
+_TRIAL_KEY = "trial"
+
 
 def owner_facts() -> dict[str, object]:
     """Return the entries of a manifest that identify this run, its task and its files."""
     task = current_task()
     facts = {**current_author()._asdict(), "task": task and task.name}
     facts[SOURCES_KEY] = source_checksums()
+    facts[_TRIAL_KEY] = _hydra_trial()
     return {name: value for name, value in facts.items() if value}
 
 
@@ -41,7 +45,36 @@ def log_other_owner(entry: Entry) -> None:
     is_same_run = (author.run, author.run_id) == (this.run, this.run_id)
     if not is_same_run or (not this.run and author.command and author.words != this.words):
         log.warning("continuing from %s, which was saved by %s", entry.folder, author)
+    _warn_of_other_trial(entry)
     note_resume(entry.folder, entry.manifest.facts, entry.manifest.created)
+
+
+def _hydra_trial() -> dict[str, str] | None:
+    """Identify the current trial of Hydra's ``--multirun``, whose trials share one command."""
+    module = sys.modules.get("hydra.core.hydra_config")
+    if module is None or not module.HydraConfig.initialized():
+        return None
+    config = module.HydraConfig.get()
+    if "num" not in config.job:  # A single run has no number.
+        return None
+    # Unlike reading the items, `str` resolves no interpolations, which may fail.
+    return {"number": str(config.job.num), "overrides": str(config.overrides.task)}
+
+
+def _warn_of_other_trial(entry: Entry) -> None:
+    saved = entry.manifest.facts.get(_TRIAL_KEY)
+    if not isinstance(saved, dict) or (this := _hydra_trial()) is None:
+        return
+    # A trial gets another number if the grid is extended, and other overrides if its training is.
+    if saved.get("number") != this["number"] and saved.get("overrides") != this["overrides"]:
+        log.warning(
+            "the trial %s of Hydra's --multirun continues from %s, which the trial %s has saved. "
+            "To train each from the start, put ${hydra:job.override_dirname} into the name of the "
+            "checkpoint directory, or use `hpc-dl sweep --hydra`",
+            this["overrides"],
+            entry.folder,
+            saved.get("overrides"),
+        )
 
 
 def check_owner(root: Path, newest: Entry) -> str:

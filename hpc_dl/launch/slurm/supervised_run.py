@@ -158,6 +158,12 @@ def _describe_command(command: Sequence[str], run: Path, environ: Mapping[str, s
             "the command starts a single process; to start one for each task of the job, put "
             "`srun` before it"
         )
+    if masks := user_command.inherited_binding(command, environ):
+        supervisor.write(
+            f"this job has inherited the CPU binding {masks} from the srun shell that submitted "
+            "it, so its own srun may fail, or put all ranks on those cores; add "
+            '`unset "${!SLURM_CPU_BIND@}"` to the batch script'
+        )
     supervisor.write(f"running `{shlex.join(command)}`; the run directory is {run}")
 
 

@@ -3,7 +3,7 @@
 import os
 import re
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from hpc_dl.launch.driver.allocation import require_allocation
 
@@ -84,3 +84,14 @@ def set_defaults(command: Sequence[str], environ: dict[str, str]) -> None:
     cores = environ.get("SLURM_CPUS_PER_TASK")
     if cores and WORKER in command:  # The ranks of torchrun share the cores of one task.
         environ.setdefault("OMP_NUM_THREADS", cores)
+
+
+def inherited_binding(command: Sequence[str], environ: Mapping[str, str]) -> str:
+    """Return the CPU masks that srun would take over from the step that has called sbatch, or "".
+
+    Slurm sets ``SLURM_CPU_BIND_LIST`` only in a step, so it tells these from a user's own choice.
+    """
+    masks = environ.get("SLURM_CPU_BIND_LIST", "")
+    is_inherited = environ.get("SLURM_CPU_BIND", "").endswith(f":{masks}")
+    is_overridden = any(word.startswith(("--cpu-bind", "--cpu_bind")) for word in command)
+    return masks if is_inherited and not is_overridden else ""

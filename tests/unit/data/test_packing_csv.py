@@ -212,3 +212,10 @@ def test_a_class_that_looks_like_a_missing_value_warns(tmp_path: Path, caplog) -
     path = write(tmp_path / "a.csv", "a,label\n1,male\n2,NA\n3,female\n")
     assert packed(path, tmp_path / "out").classes == ("NA", "female", "male")
     assert "'NA' in the column label is packed as a class" in caplog.text
+
+
+@pytest.mark.parametrize("name", ["Total", "Shell"])
+def test_a_last_row_that_may_hold_totals_is_reported(name: str, tmp_path: Path, caplog) -> None:
+    rows = rows_of(write(tmp_path / "a.csv", f"name,mass\nab,1\ncd,2\n{name},3\n"))
+    assert rows[-1] == {"name": name, "mass": 3}
+    assert ("line 4 may be a row of totals" in caplog.text) == (name == "Total")

@@ -11,7 +11,7 @@ from hpc_dl.cli import main
 from hpc_dl.errors import OptionError
 from hpc_dl.launch.restarts.ending import FAILED, HANG, SIGNAL, STOPPED, Ending
 from hpc_dl.launch.restarts.policy import END, RESTART, Restarts, decide
-from hpc_dl.launch.slurm import record
+from hpc_dl.launch.slurm import record, supervised_run
 from hpc_dl.launch.slurm.batch_job import BatchJob, check_job, find_last_line, find_warning
 from hpc_dl.launch.slurm.user_command import WORKER, set_defaults, with_worker
 
@@ -120,3 +120,19 @@ def test_misuse_is_explained(arguments, advice, tmp_path, monkeypatch):
 @pytest.mark.parametrize("name", ["minimal", "srun"])
 def test_the_guide_shows_the_shipped_script(name):
     assert (ROOT / f"slurm/{name}.sbatch").read_text() in (ROOT / "docs/sbatch.md").read_text()
+
+
+@pytest.mark.parametrize(
+    ("binding", "masks", "option", "warns"),
+    [
+        ("quiet,mask_cpu:0x1", "0x1", "-l", True),
+        ("quiet,mask_cpu:0x1", "0x1", "--cpu-bind=cores", False),
+        ("cores", "0x1", "-l", False),
+        ("mask_cpu:0x1", "", "-l", False),
+        ("quiet,none", "", "-l", False),
+    ],
+)
+def test_an_inherited_cpu_binding_gets_a_warning(binding, masks, option, warns, capfd):
+    environ = {"SLURM_CPU_BIND": binding, "SLURM_CPU_BIND_LIST": masks}
+    supervised_run._describe_command(["srun", option, "python", "-m", WORKER], Path(), environ)
+    assert ("inherited the CPU binding 0x1" in "".join(capfd.readouterr())) == warns

@@ -600,6 +600,13 @@ def _survey(path: str, options: PackOptions, quoted: bool = True) -> _File:
     add([] if units else first)
     totals = {row.line: "is a row of totals" for row in held if _is_total(row.cells, surveys)}
     add([] if totals else held)
+    if held and not totals and _is_named_total(held[0].cells):
+        # In a column of names, "Total" may be one more name.
+        log.warning(
+            "%s, line %d may be a row of totals, but is packed as a sample; if so, delete it",
+            path,
+            held[0].line,
+        )
     return _File(layout, _named(layout, surveys), starts, units | totals)
 
 
@@ -612,9 +619,13 @@ def _is_units(cells: Sequence[str], surveys: Sequence[Survey]) -> bool:
     return len(kinds) > 1 and "text" in kinds and {*kinds} <= {"text", "empty", "missing"}
 
 
+def _is_named_total(cells: Sequence[str]) -> bool:
+    return len(cells) > 1 and _TOTAL.fullmatch(cells[0].strip()) is not None
+
+
 def _is_total(cells: Sequence[str], surveys: Sequence[Survey]) -> bool:
     """Return whether the last row has the word "Total" and is otherwise unlike the rows above."""
-    if len(cells) < 2 or not _TOTAL.fullmatch(cells[0].strip()):
+    if not _is_named_total(cells):
         return False
     gaps = (not c and "empty" not in s.examples for c, s in zip(cells, surveys, strict=False))
     return surveys[0].type == "number" or any(gaps)
