@@ -21,7 +21,7 @@ from hpc_dl.comm.small_collectives import differs_across_ranks, max_over_ranks
 from hpc_dl.core.arrays import host_view, is_device_tensor
 from hpc_dl.core.compiled_names import uncompiled_name
 from hpc_dl.core.lazy import is_instance
-from hpc_dl.errors import MismatchError, OptionError
+from hpc_dl.errors import MismatchError, OptionError, UnsupportedError
 from hpc_dl.sync.parameters import ParameterSpec
 from hpc_dl.sync.replica_guard import hash_parameters
 from hpc_dl.world import Group, current
@@ -121,6 +121,21 @@ def count_microbatches(named: NamedParameters) -> int:
 def describe(named: NamedParameters) -> list[ParameterSpec]:
     """Return the names, shapes and dtypes of parameters, for ``check_parameters``."""
     return [ParameterSpec(name, tuple(p.shape), str(p.dtype)) for name, p in named]
+
+
+def check_grad_dtype(name: str, p: torch.Tensor) -> None:
+    """Raise an `UnsupportedError` if a parameter refuses a gradient of its own dtype.
+
+    Call it after torch has refused one. Reductions that copy into ``p.grad`` work with any dtype.
+    """
+    dtype = getattr(p, "grad_dtype", None)  # Older versions of torch lack it.
+    if dtype not in (None, p.dtype):
+        raise UnsupportedError(
+            f"{name!r} has grad_dtype={dtype}, but DistributedOptimizer reduces its gradient in "
+            f"the parameter's dtype, {p.dtype}. Leave grad_dtype at its default. For float32 "
+            "gradients, keep the parameters in float32 and use torch.autocast; to send fewer "
+            "bytes, pass compression='bf16'"
+        )
 
 
 def check_methods(optimizer: object) -> None:

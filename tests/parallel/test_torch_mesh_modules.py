@@ -230,6 +230,19 @@ def test_a_module_that_needs_rounded_inputs_can_ask_for_them(device):
     assert model.step({"x": inputs(0)}).item() == pytest.approx(expected, abs=0.01)
 
 
+@pytest.mark.parametrize("cast_inputs", [False, True])
+def test_cast_inputs_is_recommended_only_if_it_is_not_set(cast_inputs):
+    class Unsupported(Routed):
+        def forward(self, x):
+            return {"loss": self.trunk[0](x).histogram().hist.sum()}
+
+    options = {"dtype": torch.bfloat16, "device": "cpu", "cast_inputs": cast_inputs}
+    model = hvd.parallelize(Unsupported(), **options)
+    with pytest.raises(RuntimeError, match="Cast the operands") as raised:
+        model.step({"x": inputs(0)})
+    assert ("cast_inputs=True" in str(raised.value.__notes__)) != cast_inputs
+
+
 class Mixing(nn.Linear):
     """Combines its input with its result in operators that need equal dtypes."""
 

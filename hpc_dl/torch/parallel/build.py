@@ -128,7 +128,9 @@ def build(
         ):
             order = BlockOrder(model, pipeline.mesh, predicts=device.type != "cpu")
     folder = None if blueprint.files is None else blueprint.files.folder
-    return ParallelModel(pipeline, grid, device, compression, folder, mesh, order)
+    return ParallelModel(
+        pipeline, grid, device, compression, folder, mesh, order, settings.cast_inputs
+    )
 
 
 def _compile(

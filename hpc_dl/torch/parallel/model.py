@@ -46,6 +46,7 @@ class ParallelModel:
         source: Path | None,
         mesh: Mesh | None = None,
         order: BlockOrder | None = None,
+        cast_inputs: bool = False,
     ):
         """Wrap a model that has been distributed. Scripts call ``hvd.parallelize`` instead.
 
@@ -53,6 +54,7 @@ class ParallelModel:
             pipeline: Runs the micro-batches. Without pipeline parallelism it has a single stage.
             mesh: The mesh of the job, if that of the pipeline has only one worker's ranks.
             order: Checks that the data-parallel ranks run the same blocks.
+            cast_inputs: The argument of ``parallelize``, for the advice on a dtype error.
         """
         self.module = pipeline.module
         """The model, holding only this rank's stages and shards."""
@@ -65,6 +67,7 @@ class ParallelModel:
         self.mesh, self.device_mesh, self.device = mesh or pipeline.mesh, device_mesh, device
         self._pipeline, self._is_transformers = pipeline, is_transformers_config(self.config)
         self._modules, self._order = list(self.module.modules()), order
+        self._casts_inputs = cast_inputs
         # FSDP puts unsharded parameters into the modules while they are in use.
         self._named = list(pipeline.named_parameters())
         self._checks_batch_norm = pipeline.microbatches * self.mesh.data_size > 1
@@ -107,10 +110,17 @@ class ParallelModel:
                     "outside its block, leave that block out of parallelize(blocks=[...])"
                 )
             elif re.search("BFloat16|Half|autocast|mixed dtype", str(error), re.IGNORECASE):
-                error.add_note(
-                    "With parallelize(dtype=...), inputs keep their dtypes. Cast the operands of "
-                    "this operation, or pass cast_inputs=True to round all inputs"
-                )
+                # The option has no effect on a Transformers model.
+                if self._casts_inputs or self._is_transformers:
+                    error.add_note(
+                        "With parallelize(dtype=...), buffers and the tensors that forward() "
+                        "creates keep their dtypes. Cast the operands of this operation"
+                    )
+                else:
+                    error.add_note(
+                        "With parallelize(dtype=...), inputs keep their dtypes. Cast the operands "
+                        "of this operation, or pass cast_inputs=True to round all inputs"
+                    )
             raise
 
     def _warn_of_batch_norm(self) -> None:

@@ -28,7 +28,7 @@ from hpc_dl.sync.ordered_calls import OrderedCalls, run_now
 from hpc_dl.sync.parameters import check_parameters
 from hpc_dl.sync.reducer import BUCKET_BYTES, DEVICE_BUCKET_BYTES, OVERLAP_BYTES
 from hpc_dl.torch.memory import to_dense
-from hpc_dl.torch.parameters import NamedParameters, describe, from_rank_0
+from hpc_dl.torch.parameters import NamedParameters, check_grad_dtype, describe, from_rank_0
 from hpc_dl.torch.sync.buckets import BucketOptions, BucketReduction, described
 from hpc_dl.torch.sync.reduction import GradientReduction, Gradients, UnfusedReduction
 from hpc_dl.torch.zero.agreement import step_call
@@ -320,7 +320,11 @@ class ShardedReduction(GradientReduction):
         self._visible.is_pending = False
         proxies, added = self._visible.proxies, {*map(id, self._added)}
         for p in learning:
-            p.grad = proxies[id(p)] if id(p) in added else None
+            try:
+                p.grad = proxies[id(p)] if id(p) in added else None
+            except RuntimeError:
+                check_grad_dtype(self._names[p], p)
+                raise
         self._steps += 1
         self._adopt_order()
         self._begin_pass()

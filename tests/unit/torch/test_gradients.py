@@ -770,3 +770,30 @@ def test_the_choice_of_auto_is_loaded_after_an_unfinished_first_step():
         return weight.grad.tolist()
 
     assert on_ranks(main) == [[0.5] * 4] * 2
+
+
+def step_with_grad_dtype(dtype: torch.dtype | None, **options: Any) -> None:
+    if not hasattr(torch.Tensor, "grad_dtype"):
+        pytest.skip("this version of torch has no grad_dtype")
+
+    def main(rank):
+        p = torch.nn.Parameter(torch.ones(2, dtype=torch.bfloat16))
+        p.grad_dtype = dtype
+        optimizer = hvd.DistributedOptimizer(torch.optim.SGD([p], 1), [("w", p)], **options)
+        (p * rank).sum().backward()
+        optimizer.step()
+        return p.tolist()
+
+    assert on_ranks(main) == [[0.5, 0.5]] * 2
+
+
+@pytest.mark.parametrize("shard", ["optimizer", "gradients"])
+def test_another_grad_dtype_is_explained(shard):
+    step_with_grad_dtype(None, shard=shard)
+    with pytest.raises(UnsupportedError, match=r"'w' has grad_dtype=torch\.float32.*autocast"):
+        step_with_grad_dtype(torch.float32, shard=shard)
+
+
+@pytest.mark.parametrize("compression", ["fp16", Own])
+def test_another_grad_dtype_works_if_the_result_is_copied(compression):
+    step_with_grad_dtype(torch.float32, compression=compression)
