@@ -41,7 +41,7 @@ ifndef IN_PARALLEL
 endif
 .DELETE_ON_ERROR:
 .PHONY: help demo doctor venv horovod mock-gpus mock-horovod gpu-horovod components test \
-        test-system test-all test-gpu lint docs bench fuzz clean distclean
+        mock-tensorflow mock-tensorflow-horovod test-system test-all test-gpu lint docs bench fuzz clean distclean
 
 help:
 	@echo 'make demo            install, and train on two ranks'
@@ -57,8 +57,10 @@ help:
 	@echo 'make venv            install all Python packages into .venv'
 	@echo 'make horovod         also build Horovod'
 	@echo 'make mock-gpus       install the CUDA build of torch, and build the mock GPUs'
+	@echo 'make mock-tensorflow also install the GPU build of TensorFlow for them'
 	@echo 'make components      install all of these, Slurm, and what else the tests need'
 	@echo 'make mock-horovod    build Horovod with NCCL for the mock GPUs, as test-all does'
+	@echo '                     (for torch; mock-tensorflow-horovod is the one for TensorFlow)'
 	@echo 'make gpu-horovod     build Horovod with NCCL for test-gpu'
 	@echo 'make clean           delete caches; distclean deletes the environments too'
 
@@ -108,11 +110,27 @@ horovod: .venv/stamp-all
 mock-gpus: .venv-cuda/stamp
 	PYTHON=$(CUDA_PYTHON) tests/support/mock_gpus/build.sh
 
-# Build Horovod with NCCL for the Python $(1). It gets a directory of its own, because every test on
-# GPUs would otherwise prefer it to torch's NCCL. At this depth, its run path still leads to libmpi.
-NCCL_HOROVOD = target="$$($(1) -c 'import sys; print(sys.prefix)')/lib/horovod-nccl/site-packages" && \
+# In a directory of its own, because Keras and Transformers would import it in other tests.
+TENSORFLOW_GPU := .venv-cuda/tensorflow-gpu
+TENSORFLOW_MOCK := tests/support/mock_gpus/tensorflow_gpu
+$(TENSORFLOW_GPU)/stamp: .venv-cuda/stamp $(TENSORFLOW_MOCK)/requirements.txt
+	rm -rf $(TENSORFLOW_GPU)
+	$(CUDA_PIP) --no-deps --target $(TENSORFLOW_GPU) -r $(TENSORFLOW_MOCK)/requirements.txt
+	@touch $@
+
+mock-tensorflow: mock-gpus $(TENSORFLOW_GPU)/stamp
+	$(TENSORFLOW_MOCK)/build.sh
+
+# Build Horovod with NCCL for the Python $(1) and the framework $(2). It gets the directory $(3),
+# because every test on GPUs would otherwise prefer it to torch's NCCL. At this depth, its run path
+# still leads to libmpi.
+NCCL_HOROVOD = target="$$($(1) -c 'import sys; print(sys.prefix)')/lib/$(3)/site-packages" && \
+    $(if $(filter tensorflow,$(2)),$(LINK_NCCL) &&) \
     PIP_TARGET="$$target" PIP_UPGRADE=1 PYTHONPATH="$$target$${PYTHONPATH:+:$$PYTHONPATH}" \
-    $(1) -m hpc_dl.cli horovod build --framework torch --gpu nccl
+    $(1) -m hpc_dl.cli horovod build --framework $(2) --gpu nccl
+# Unlike torch, TensorFlow does not load NCCL's wheel, which Horovod expects beside itself.
+LINK_NCCL = mkdir -p "$$target" && \
+    ln -sfn "$$($(1) -c 'import sysconfig; print(sysconfig.get_path("platlib"))')/nvidia" "$$target/nvidia"
 
 .venv-cuda/stamp-horovod: .venv-cuda/stamp
 	$(CUDA_PIP) -e '.[horovod]'
@@ -121,10 +139,19 @@ NCCL_HOROVOD = target="$$($(1) -c 'import sys; print(sys.prefix)')/lib/horovod-n
 # The mock runs no device code, so one architecture is enough.
 mock-horovod: export HOROVOD_BUILD_CUDA_CC_LIST := 80
 mock-horovod: mock-gpus .venv-cuda/stamp-horovod
-	$(call NCCL_HOROVOD,$(CUDA_PYTHON))
+	$(call NCCL_HOROVOD,$(CUDA_PYTHON),torch,horovod-nccl)
+
+# This wheel is not optimized, so it stays out of the user's cache.
+mock-tensorflow-horovod: export HOROVOD_BUILD_CUDA_CC_LIST := 80
+mock-tensorflow-horovod: export CMAKE_TOOLCHAIN_FILE := $(CURDIR)/$(TENSORFLOW_MOCK)/horovod.cmake
+mock-tensorflow-horovod: mock-tensorflow .venv-cuda/stamp-horovod
+	export PYTHONPATH="$$PWD/$(TENSORFLOW_GPU)" && \
+	$(call NCCL_HOROVOD,$(CUDA_PYTHON),tensorflow,horovod-tensorflow) --wheel-dir .venv-cuda/wheels
 
 gpu-horovod: $(if $(GPU_PYTHON),,.venv/stamp-all)
-	$(call NCCL_HOROVOD,$(ON_GPUS))
+	$(call NCCL_HOROVOD,$(ON_GPUS),torch,horovod-nccl)
+	@# This fails at once without a GPU build of TensorFlow, whose tests are then skipped.
+	-$(call NCCL_HOROVOD,$(ON_GPUS),tensorflow,horovod-tensorflow)
 
 # In a directory of their own, so that no other test finds them. torchvision, which timm needs, loads
 # only with the torch of the package index.
@@ -154,7 +181,7 @@ $(OPEN_MPI_4): | .venv/stamp-python
 components:
 	-tests/cluster/packages.sh
 	$(MAKE) --no-print-directory -k -j2 IN_PARALLEL=1 horovod mock-gpus .venv/stamp-simulator \
-	    $(ECOSYSTEM)/stamp $(EXTERNAL)/trackers/stamp $(OPEN_MPI_4)
+	    $(ECOSYSTEM)/stamp $(EXTERNAL)/trackers/stamp $(OPEN_MPI_4) mock-tensorflow
 
 # --- commands ----------------------------------------------------------------------------------
 
@@ -176,6 +203,7 @@ test-system:
 test-all:
 	-$(MAKE) components
 	-$(MAKE) mock-horovod
+	-$(MAKE) mock-tensorflow-horovod
 	$(MAKE) lint
 	$(PYTHON) -m pytest --suite=all --resume --area='$(AREA)' $(PYTEST_ARGS)
 

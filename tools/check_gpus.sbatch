@@ -4,6 +4,8 @@
 #     sbatch [--account=... --partition=...] tools/check_gpus.sbatch [PYTEST ARGUMENTS]
 # at the top of a clone that both nodes share. Nothing is installed or downloaded.
 # Most device tests need the site's mpirun and mpi4py, and are skipped without an mpirun.
+# With a GPU build of TensorFlow, they test it over MPI and torch's NCCL, and also over Horovod's
+# after `make gpu-horovod GPU_PYTHON=python3`.
 # srun uses the site's MPI plugin; SLURM_MPI_TYPE selects another one from `srun --mpi=list`.
 # Attach gpu-report-JOB.txt to a bug report. It contains host names and paths.
 #SBATCH --nodes=2 --ntasks-per-node=2 --gpus-per-node=2 --cpus-per-task=4
@@ -36,6 +38,11 @@ check "nodes and network" 4 "${ranks[@]}" python3 -m hpc_dl.cli preflight \
     --ranks="$SLURM_NTASKS" --script=benchmarks/gpu.py
 # TINY=1 shrinks the models, for mock GPUs.
 check "step times beside DDP" 12 "${ranks[@]}" python3 -m hpc_dl.launch.worker benchmarks/gpu.py ${TINY:+--tiny}
+if python3 -c 'from hpc_dl.comm.cuda_builds import cuda_major; exit(not cuda_major("tensorflow"))'; then
+    horovod=$(python3 -c 'import sys; print(sys.prefix)')/lib/horovod-tensorflow/site-packages
+    check "Keras on TensorFlow" 3 env KERAS_BACKEND=tensorflow PYTHONPATH="$horovod${PYTHONPATH:+:$PYTHONPATH}" \
+        "${ranks[@]}" python3 -m hpc_dl.launch.worker tests/support/keras_on_gpus.py
+fi
 # After SIGINT, pytest still prints the failures that it has seen.
 check "device tests" 35 "${alone[@]}" timeout --signal=INT 33m \
     python3 -m pytest --device=gpu --tb=short "$@"

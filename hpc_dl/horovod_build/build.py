@@ -5,6 +5,7 @@ After a failed build, the error names the first compiler error in the log and a 
 
 import contextlib
 import functools
+import logging
 import os
 import re
 import signal
@@ -49,6 +50,8 @@ def build(
         MissingComponentError: Build tools are missing. The message lists all of them.
         BuildError: The build failed. The message has the first error and a likely remedy.
     """
+    if plan.cuda_mismatch:
+        logging.getLogger("hpc_dl").warning("%s", plan.cuda_mismatch)
     folder, key = request.wheel_folder, plan.key
     # Without the lock, which needs write access: a shared cache may be read-only.
     found = None if request.force else wheel_cache.find_wheel(folder, key)

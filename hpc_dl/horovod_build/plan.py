@@ -56,6 +56,22 @@ class BuildPlan:
     mpi: Mpi
     key: Key
 
+    @property
+    def cuda_mismatch(self) -> str:
+        """A warning if nvcc and a framework differ in their major CUDA version, or ""."""
+        if self.tools.cuda is None:
+            return ""
+        major = self.tools.cuda.partition(".")[0]
+        others = [f for f in self.frameworks if f.cuda and f.cuda.partition(".")[0] != major]
+        if not others:
+            return ""
+        return (
+            f"{self.tools.nvcc} belongs to CUDA {self.tools.cuda}, unlike "
+            f"{' and '.join(map(str, others))}, so this Horovod may fail on GPUs. Set CUDA_HOME to "
+            "a toolkit of the framework's major version, and select one with --framework if the "
+            "frameworks differ"
+        )
+
 
 def select_frameworks(wanted: Frameworks, installed: list[Framework]) -> tuple[Framework, ...]:
     """Return the frameworks to build for.

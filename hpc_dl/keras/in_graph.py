@@ -13,6 +13,25 @@ from hpc_dl.tensorflow import host
 Arrays = list[Array | None]
 
 
+def step_on_device(
+    step: Callable[[list[Any]], object], gradients: Sequence[Any], variables: Sequence[Any]
+) -> None:
+    """Like ``step_on_host``, but pass eager tensors, so that nothing is copied to the host."""
+    is_present = [gradient is not None for gradient in gradients]
+
+    def run(*tensors: Any) -> list[Any]:
+        given = iter(tensors)
+        step([next(given) if has else None for has in is_present])
+        return [tf.constant(True)]
+
+    tensors = [tf.stop_gradient(gradient) for gradient in gradients if gradient is not None]
+    done = host.call_on_device(run, tensors, [tf.bool], [[]])
+    # Assign the variables again, so that the graph orders later reads after the step.
+    with tf.control_dependencies(done):
+        for variable in map(unwrap_variable, variables):
+            variable.assign(variable.read_value())
+
+
 def step_on_host(
     step: Callable[[Arrays], object],
     gradients: Sequence[Any],

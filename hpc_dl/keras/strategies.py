@@ -33,6 +33,9 @@ from hpc_dl.strategies.session import AverageOfTrained, StrategySession
 from hpc_dl.sync.options import GradientOptions, is_overwritten_by_gradient
 from hpc_dl.sync.parameters import unwrap_variable
 
+#: The dense gradient of each variable. On an accelerator, it stays there until a strategy reads it.
+Gradients = list[Array | backend.Tensor | None]
+
 
 class StrategySteps:
     """Takes the steps of one Keras optimizer under a strategy. Every rank must create it.
@@ -99,22 +102,28 @@ class StrategySteps:
         model = self._model_of(variables)
         model.check(variables)
         if backend.is_traced():
-            from hpc_dl.keras.in_graph import step_on_host
+            from hpc_dl.keras.in_graph import step_on_device, step_on_host
 
             is_allreduce = isinstance(self.session.strategy, AllReduce)
             chunks = chunks_of(model, self._policy) if is_allreduce else None
             step = partial(self._step, model, True)
-            step_on_host(step, gradients, variables, chunks, self.session.add_chunk)
+            if model.uses_accelerator and not is_allreduce:
+                step_on_device(step, _dense(gradients), variables)
+            else:
+                step_on_host(step, gradients, variables, chunks, self.session.add_chunk)
             return
         hooks, self._hooks = self._hooks, None
         if hooks is not None:
             hooks.flush(gradients)
         is_final = hooks is not None and hooks.first_changed(gradients) is None
-        self._step(model, is_final, _arrays(gradients))
+        convert = _dense if model.uses_accelerator else _arrays
+        self._step(model, is_final, convert(gradients))
 
-    def _step(self, model: "KerasModel", is_final: bool, gradients: list[Array | None]) -> None:
+    def _step(self, model: "KerasModel", is_final: bool, gradients: Gradients) -> None:
         model.receive(gradients)
         self.session.step(model, is_final)
+        if model.uses_accelerator:  # The next backward pass needs the memory.
+            model.receive([None] * len(gradients))
 
     @contextmanager
     def watching(self, variables: Sequence[Any]) -> Iterator[None]:
@@ -155,8 +164,17 @@ def _average_statistics(model: Any, average: AverageOfTrained) -> None:
             variable.assign(part.astype(array.dtype))
 
 
+def _dense(gradients: Sequence[Any]) -> Gradients:
+    return [None if g is None else backend.dense(g) for g in gradients]
+
+
 def _arrays(gradients: Sequence[Any]) -> list[Array | None]:
-    return [None if g is None else backend.to_numpy(backend.dense(g)) for g in gradients]
+    return [
+        g
+        if g is None or isinstance(g, np.ndarray | np.generic)
+        else backend.to_numpy(backend.dense(g))
+        for g in gradients
+    ]
 
 
 def _check(optimizer: Any, strategy: Strategy, compression: Any) -> None:
@@ -229,7 +247,7 @@ class KerasModel(AcceleratorModel):
         constrained = any(getattr(v, "constraint", None) is not None for v in variables)
         needs_whole = constrained or optimizer.clipnorm is not None
         self.whole = on_server and (needs_whole or type(optimizer).__name__ not in _ELEMENTWISE)
-        self._gradients: list[Array | None] = [None] * len(variables)
+        self._gradients: Gradients = [None] * len(variables)
 
     @property
     def uses_accelerator(self) -> bool:
@@ -252,13 +270,13 @@ class KerasModel(AcceleratorModel):
                 "each step; use strategy='allreduce' if they change"
             )
 
-    def receive(self, gradients: list[Array | None]) -> None:
+    def receive(self, gradients: Gradients) -> None:
         """Set the gradients of this step."""
         self._gradients = gradients
 
     def gradient(self) -> Array:
         """Return this step's flat gradient, with zeros for missing gradients."""
-        return self._collect(self._gradients)
+        return self._collect(_arrays(self._gradients))
 
     def touched(self) -> Array:
         """Return which variables have a gradient in this step."""

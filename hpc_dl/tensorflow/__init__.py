@@ -15,11 +15,13 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
+from hpc_dl.comm import cuda_builds as _cuda_builds
 from hpc_dl.core.framework_versions import check_versions
 from hpc_dl.core.lazy import lazy_exports
 from hpc_dl.errors import MissingComponentError, OptionError, UnsupportedError
 
 try:
+    _cuda_builds.import_torch_before_tensorflow()
     import tensorflow as _tensorflow
 except ModuleNotFoundError as error:
     raise MissingComponentError(

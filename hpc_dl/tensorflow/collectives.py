@@ -17,9 +17,10 @@ from hpc_dl.comm.protocol import Array
 from hpc_dl.core.arrays import gpu_type
 from hpc_dl.errors import OptionError, UnsupportedError
 from hpc_dl.sync.options import HorovodCompressor
-from hpc_dl.tensorflow import fusion, horovod_ops, host
+from hpc_dl.tensorflow import fusion, horovod_ops, horovod_transfers, host
 from hpc_dl.tensorflow.compression import Compression, find_compressor
 from hpc_dl.tensorflow.devices import has_gpu, warn_of_host_copies
+from hpc_dl.tensorflow.horovod_transfers import Transfer
 from hpc_dl.tensorflow.sessions import is_session_graph, name_of
 from hpc_dl.tensorflow.tensor_types import (
     TensorLike,
@@ -73,8 +74,9 @@ def why_not_on_device(comm: Any) -> str:
     if comm.name == "torch" and gpu_type() is not None:
         return "NCCL does not support this op or dtype"
     return (
-        f"the communicator {comm.name!r} cannot use NCCL here. Install 'hpc_dl[tensorflow-cuda]', "
-        "which includes a CUDA build of torch, and let hvd.init() choose the communicator"
+        f"the communicator {comm.name!r} cannot use NCCL here. Run `hpc-dl horovod build`, or "
+        "install 'hpc_dl[tensorflow-cuda]', which includes a CUDA build of torch, and let "
+        "hvd.init() choose the communicator"
     )
 
 
@@ -93,11 +95,24 @@ def _choose_call(
 
     The called function must accept both arrays and torch tensors.
     """
-    on_device = find_device_operations(_group_of(process_set).comm, tensors)
+    group = _group_of(process_set)
+    on_device = find_device_operations(group.comm, tensors)
     if on_device is None:
+        if group.comm.name == "horovod" and any(t.dtype.is_floating for t in tensors):
+            why = (
+                "Horovod's NCCL build takes allreduce, and for all ranks together also allgather, "
+                "alltoall and broadcast"
+            )
+            warn_of_host_copies(group, "some collectives", why)
         return partial(host.call, process_set=process_set, name=name)
     call: Callable[..., list[Any]] = on_device.call
     return call
+
+
+def _averages_over_horovod(process_set: ProcessSet, gradients: Sequence[Any]) -> bool:
+    """Return whether the gradients of an all-gather or a broadcast stay on the GPU, as it does."""
+    is_sent = horovod_transfers.supports(process_set.group().comm, "allgather", gradients)
+    return is_sent and all(g.dtype.is_floating for g in gradients)
 
 
 def _copy(x: Any) -> Any:
@@ -356,7 +371,12 @@ def grouped_allgather(
     def run(*inputs: Any) -> Any:
         types = [t.dtype for t in inputs]
         shapes = [tf.TensorShape([None]).concatenate(t.shape[1:]) for t in inputs]
-        outputs = _choose_call(process_set, inputs, name)(gather, inputs, types, shapes)
+        group = _group_of(process_set)
+        if horovod_transfers.supports(group.comm, "allgather", inputs):
+            transfer = Transfer(group, "allgather")
+            outputs = [transfer(x, _numbered_name(name, i, count))[0] for i, x in enumerate(inputs)]
+        else:
+            outputs = _choose_call(process_set, inputs, name)(gather, inputs, types, shapes)
 
         def gradient(*upstream: Any) -> list[Any]:
             _record_gradient(process_set)
@@ -386,6 +406,10 @@ def _gradient_rows(
             results.append(_copy(whole[start : start + int(rows)]))
         return results
 
+    def first_rows(*own: Array) -> list[Array]:
+        counts = shared.allgather_start(np.array([own]), None, process_set).wait()
+        return list(counts[: process_set.rank()].sum(0))
+
     rows = [tf.shape(t, out_type=tf.int64)[0] for t in inputs]
     whole = [tf.cast(g, t.dtype) for g, t in zip(upstream, inputs, strict=True)]
     types, shapes = [t.dtype for t in inputs], [t.shape for t in inputs]
@@ -396,6 +420,12 @@ def _gradient_rows(
             gathered = grouped_allgather(own, process_set=process_set)
             return [tf.ensure_shape(g, t.shape) for g, t in zip(gathered, whole, strict=True)]
 
+        if _averages_over_horovod(process_set, gradients):
+            means = horovod_ops.allreduce(process_set.group(), gradients, Op.AVERAGE, 1.0, None)
+            # This call comes second, so that a rank without rows does not prune the all-reduce.
+            starts = host.call(first_rows, rows, [tf.int64] * len(rows), [[]] * len(rows))
+            parts = [m[start : start + n] for m, start, n in zip(means, starts, rows, strict=True)]
+            return tuple(map(tf.ensure_shape, parts, shapes)), gather
         call = _choose_call(process_set, gradients)
         return tuple(call(average, [*rows, *gradients], types, shapes)), gather
 
@@ -429,17 +459,25 @@ def broadcast(
         def send_again(upstream: Any) -> Any:
             return broadcast(upstream, root_rank, process_set=process_set)
 
+        if _averages_over_horovod(process_set, [x]):
+            (mean,) = horovod_ops.allreduce(process_set.group(), [x], Op.AVERAGE, 1.0, None)
+            is_root = root_in_set(process_set, root_rank) == process_set.rank()
+            # With a constant factor of 0, a graph would prune the all-reduce.
+            (factor,) = host.call(lambda: [np.asarray(is_root)], [], [tf.bool], [[]])
+            return mean * tf.cast(factor, x.dtype), send_again
         return _choose_call(process_set, [x])(average, [x], [x.dtype], [x.shape])[0], send_again
 
     @host.with_gradient
     def run(x: Any) -> Any:
-        call = _choose_call(process_set, [x], name)
-
         def gradient(upstream: Any) -> Any:
             _record_gradient(process_set)
             upstream = tf.cast(tf.convert_to_tensor(upstream), x.dtype)
             return average_on_root(tf.ensure_shape(upstream, x.shape))
 
+        group = _group_of(process_set)
+        if horovod_transfers.supports(group.comm, "broadcast", [x]):
+            return Transfer(group, "broadcast", root_rank)(x, name)[0], gradient
+        call = _choose_call(process_set, [x], name)
         return call(send, [x], [x.dtype], [x.shape])[0], gradient
 
     return run(tf.convert_to_tensor(tensor))
@@ -500,8 +538,12 @@ def _alltoall(
     def run(x: Any) -> Any:
         ranks = None if process_set.may_grow else process_set.size()
         shapes = [tf.TensorShape([None]).concatenate(x.shape[1:]), [ranks]]
-        call = _choose_call(process_set, [x], name)
-        output, received = call(send, [x, *splits], [x.dtype, tf.int32], shapes)
+        group = _group_of(process_set)
+        if horovod_transfers.supports(group.comm, "alltoall", [x]):
+            output, received = Transfer(group, "alltoall")(x, name, *splits)
+        else:
+            call = _choose_call(process_set, [x], name)
+            output, received = call(send, [x, *splits], [x.dtype, tf.int32], shapes)
 
         def gradient(upstream: Any, _: Any) -> Any:
             _record_gradient(process_set)

@@ -9,7 +9,7 @@ The calls of a graph run one at a time and in program order (see ``host``), so a
 NCCL calls in the same order.
 """
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
@@ -22,12 +22,11 @@ from hpc_dl.sync.chunks import Chunks
 from hpc_dl.sync.reducer import DEVICE_BUCKET_BYTES
 from hpc_dl.tensorflow import dlpack, host
 from hpc_dl.tensorflow.fusion import concatenate_by_dtype, indices_by_dtype, split_by_dtype
+from hpc_dl.tensorflow.schedule import Schedule
 from hpc_dl.world.devices import torch_device
 
 #: Upper bound on the chunks of a step, each of which costs one synchronization.
 MAX_CHUNKS = 8
-#: Delaying these operations would only keep their inputs in memory for longer.
-_SHAPE_OPERATIONS = ("Shape", "ShapeN", "Size", "Rank")
 
 
 def chunk_bytes(total: int) -> int:
@@ -96,7 +95,7 @@ def reduce_by_chunks(
         dlpack.synchronize()
         return [flat for number in range(len(chunks)) for flat in copies.pop(number)]
 
-    schedule = None if tf.executing_eagerly() or len(chunks) == 1 else _Schedule()
+    schedule = None if tf.executing_eagerly() or len(chunks) == 1 else Schedule()
     for number, tensors in enumerate(inputs[:-1]):
         flats = concatenate_by_dtype(tensors)
         (exported,) = host.call_on_device(partial(export, number), flats, [tf.bool], [[]])
@@ -111,31 +110,3 @@ def reduce_by_chunks(
         own = [next(reduced) for _ in by_dtype]
         results.update(zip(chunk, split_by_dtype(own, tensors), strict=True))
     return [results[n] for n in range(len(gradients))]
-
-
-class _Schedule:
-    """Adds control dependencies to the graph that is being traced, without creating a cycle."""
-
-    def __init__(self) -> None:
-        # `tf.function` will order our calls after the stateful operations that precede them.
-        operations = tf.compat.v1.get_default_graph().get_operations()
-        self._earlier = _ancestors((op for op in operations if op._is_stateful), set())
-
-    def delay(self, tensors: Sequence[Any], until: Any) -> None:
-        """Run the operations that are still needed for ``tensors`` only after ``until``."""
-        self._earlier |= _ancestors([until], self._earlier)
-        for op in _ancestors((tensor.op for tensor in tensors), self._earlier):
-            is_first = any(tensor.op in self._earlier for tensor in op.inputs)
-            if is_first and op.type not in _SHAPE_OPERATIONS:
-                op._add_control_input(until)
-
-
-def _ancestors(operations: Iterable[Any], known: set[Any]) -> set[Any]:
-    """Return the operations and their transitive dependencies, excluding those in ``known``."""
-    found, pending = set(), list(operations)
-    while pending:
-        op = pending.pop()
-        if op not in found and op not in known:
-            found.add(op)
-            pending += [*(tensor.op for tensor in op.inputs), *op.control_inputs]
-    return found

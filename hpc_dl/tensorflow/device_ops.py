@@ -60,7 +60,10 @@ def allreduce_flat(
 
     def reduce(values: Any, encoded: Any) -> list[Any]:
         shared = dlpack.to_torch(values)[:-1]
-        allreduce_in_group(group, shared, op, scale, name(), decode_shapes(encoded))
+        sent = _on_gpu(shared)
+        allreduce_in_group(group, sent, op, scale, name(), decode_shapes(encoded))
+        if sent is not shared:
+            shared.copy_(sent)
         dlpack.synchronize()
         return [values]
 
@@ -81,7 +84,7 @@ def call(
 
     def run(*given: Any) -> list[Any]:
         arguments = [
-            dlpack.to_torch(t) if dtype in _TYPES else host_view(tf.cast(t, dtype))
+            _on_gpu(dlpack.to_torch(t)) if dtype in _TYPES else host_view(tf.cast(t, dtype))
             for t, dtype in zip(given, given_types, strict=True)
         ]
         results = zip(function(*arguments), dtypes, strict=True)
@@ -92,6 +95,11 @@ def call(
     inputs = [tf.cast(t, _widened(t.dtype)) for t in tensors]
     outputs = host.call_on_device(run, inputs, [*map(_widened, dtypes)], shapes)
     return [tf.cast(output, dtype) for output, dtype in zip(outputs, dtypes, strict=True)]
+
+
+def _on_gpu(tensor: torch.Tensor) -> torch.Tensor:
+    """Copy a host tensor, such as a batch of ``tf.data``, to the GPU, where its peers may be."""
+    return tensor.to(dlpack.gpu_for(tensor))
 
 
 def _widened(dtype: Any) -> Any:

@@ -7,6 +7,7 @@ import os
 import tensorflow as tf
 
 from hpc_dl.comm.base import warn_once
+from hpc_dl.comm.cuda_builds import warn_of_clashing_libraries, warn_of_unseen_gpus
 from hpc_dl.core.launcher_env import COMM
 from hpc_dl.errors import LaunchError
 from hpc_dl.world import Group, current
@@ -17,18 +18,28 @@ log = logging.getLogger("hpc_dl")
 
 #: Key in ``Group.cache`` of the ranks that share this rank's GPU without having asked to.
 _SHARING = "ranks on this GPU"
+#: Key in ``Group.cache`` of the result of ``select_gpu``.
+_OWN_GPU = "logical index of this rank's GPU"
 
 
 def assign_gpus(comm: CommunicatorLike) -> None:
     """Give each rank of a new job its GPU. Collective; ``comm`` is the argument of ``init``."""
     group = current().group
-    if group.comm.size == 1 or not tf.config.list_physical_devices("GPU"):
+    if group.comm.size == 1:  # Listing the GPUs would fix CUDA_VISIBLE_DEVICES.
         return
-    select_gpu(group.comm.local_rank, group.comm.local_size)
+    if group.comm.rank == 0:
+        warn_of_unseen_gpus("tensorflow")
+    if not tf.config.list_physical_devices("GPU"):
+        return
+    if group.comm.rank == 0 and group.comm.name == "torch":
+        warn_of_clashing_libraries()
+    group.cache[_OWN_GPU] = select_gpu(group.comm.local_rank, group.comm.local_size)
+    if group.comm.name == "horovod":
+        group.comm.binding.gpu = own_gpu()  # type: ignore[attr-defined]
     # The communicator `torch` makes this check itself, and elastic ranks start at different times.
     is_automatic = comm in (None, "auto") and os.environ.get(COMM, "") in ("", "auto")
     if is_automatic and group.comm.name in ("mpi", "horovod"):
-        own = _gpu_uuid(physical_index(0)) if has_gpu() else ""
+        own = _gpu_uuid(physical_index(own_gpu())) if has_gpu() else ""
         uuids = allgather_text(group.comm, own)
         group.cache[_SHARING] = [rank for rank, uuid in enumerate(uuids) if own and uuid == own]
 
@@ -36,13 +47,20 @@ def assign_gpus(comm: CommunicatorLike) -> None:
 def device() -> str:
     """Return this rank's device, for ``tf.device``: ``"/GPU:0"``, or ``"/CPU:0"`` without a GPU.
 
-    TensorFlow numbers the visible GPUs from 0, so each rank's own GPU is ``"/GPU:0"``.
+    TensorFlow numbers the visible GPUs from 0, so each rank's own GPU is ``"/GPU:0"``. If
+    TensorFlow was initialized before ``init``, all GPUs stay visible, and the number is the local
+    rank.
 
     Raises:
         NotInitializedError: ``init`` has not been called.
     """
     current()
-    return "/GPU:0" if has_gpu() else "/CPU:0"
+    return f"/GPU:{own_gpu()}" if has_gpu() else "/CPU:0"
+
+
+def own_gpu() -> int:
+    """Return TensorFlow's logical index of this rank's GPU."""
+    return int(current().group.cache.get(_OWN_GPU, 0))
 
 
 def has_gpu() -> bool:
@@ -50,11 +68,15 @@ def has_gpu() -> bool:
     return bool(tf.config.get_visible_devices("GPU"))
 
 
-def select_gpu(local_rank: int, local_size: int) -> None:
-    """Hide the GPUs of the node's other ranks, unless the script has configured the GPUs."""
+def select_gpu(local_rank: int, local_size: int) -> int:
+    """Hide the GPUs of the node's other ranks, unless the script has configured the GPUs.
+
+    Returns:
+        The logical index of this rank's GPU, which is 0 unless it is too late to hide the others.
+    """
     gpus = tf.config.list_physical_devices("GPU")
     if any(map(tf.config.get_logical_device_configuration, gpus)):
-        return
+        return 0
     selects = local_size > 1 and len(gpus) > 1 and tf.config.get_visible_devices("GPU") == gpus
     try:
         if selects:
@@ -68,10 +90,13 @@ def select_gpu(local_rank: int, local_size: int) -> None:
         if selects and local_rank == 0:
             log.warning(
                 "TensorFlow was initialized before hvd.init(), so all %d ranks of this node use "
-                "GPU 0 unless the script places its model with tf.device. Call hvd.init() before "
-                "creating any tensor, dataset or model",
+                "GPU 0 unless the script places its model with tf.device(hvd.device()). Call "
+                "hvd.init() before creating any tensor, dataset or model",
                 local_size,
             )
+        if selects:
+            return local_rank % len(gpus)
+    return 0
 
 
 def physical_index(logical: int) -> int:
@@ -96,6 +121,8 @@ def check_own_gpu() -> None:
     Raises:
         LaunchError: The node has more ranks than GPUs.
     """
+    if current().comm.size == 1:  # `assign_gpus` has not looked at its GPUs.
+        warn_of_unseen_gpus("tensorflow")
     ranks = current().group.cache.get(_SHARING, ())
     if len(ranks) > 1 and has_gpu():
         raise LaunchError(

@@ -14,7 +14,7 @@ import torch
 from torch.utils.dlpack import from_dlpack
 
 from hpc_dl.core.arrays import gpu_module, gpu_type
-from hpc_dl.tensorflow.devices import physical_index
+from hpc_dl.tensorflow.devices import own_gpu, physical_index
 
 #: ``kDLCPU`` in dlpack.h.
 _CPU = 1
@@ -59,10 +59,15 @@ def select_device(tensor: torch.Tensor) -> None:
 
     A graph calls Python on any of TensorFlow's threads, and each of them starts on device 0.
     """
-    device = tensor.device
-    if device.type == "cpu":
-        device = torch.device(str(gpu_type()), physical_index(0))
+    device = gpu_for(tensor)
     gpu_module(device).set_device(device)
+
+
+def gpu_for(tensor: torch.Tensor) -> torch.device:
+    """Return the tensor's GPU, or the rank's GPU for a CPU tensor."""
+    if tensor.device.type == "cpu":
+        return torch.device(str(gpu_type()), physical_index(own_gpu()))
+    return tensor.device
 
 
 def synchronize() -> None:

@@ -16,6 +16,8 @@ from hpc_dl.comm import Op
 from hpc_dl.comm.protocol import Array
 from hpc_dl.core.arrays import Parameter
 from hpc_dl.tensorflow import fusion, host
+from hpc_dl.tensorflow.devices import has_gpu, own_gpu
+from hpc_dl.tensorflow.schedule import Schedule
 from hpc_dl.tensorflow.sessions import is_session_graph
 from hpc_dl.world import CallSignature, Group
 from hpc_dl.world.calls import GRAPH_ALLREDUCE
@@ -53,6 +55,8 @@ class GradientAllReduce:
 
     def __call__(self, gradients: Sequence[Any], agreed: Any) -> list[Any]:
         """Return the reduced gradients. ``agreed`` is a result of the agreement on ``call``."""
+        if has_gpu() and not tf.executing_eagerly():
+            Schedule().delay(gradients, until=agreed.op)
         return _reduce(self._group, gradients, self._op, self._scale, self._digest, agreed)
 
     def reduce_zeros(self) -> None:
@@ -142,7 +146,7 @@ def _add_operations(
 
     if any(t.dtype == tf.bfloat16 for t in tensors):
         comm.note_widening()
-    return allreduce_in_graph(tensors, op, scale, comm.call_name(name), comm.process_set)
+    return allreduce_in_graph(tensors, op, scale, comm.call_name(name), comm.process_set, own_gpu())
 
 
 def _prevent_folding(t: Any) -> Any:

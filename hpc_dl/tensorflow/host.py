@@ -101,7 +101,8 @@ def call(
         inputs = [_read_counter(), *tensors]
         count, *outputs = tf.numpy_function(run_and_count, inputs, [tf.int64, *dtypes])
         _bind_to_process(count.op)
-        _write_counter(tf.ensure_shape(count, ()))
+        with tf.device("CPU:0"):  # The count would otherwise travel to the GPU and back.
+            _write_counter(tf.ensure_shape(count, ()))
     elif process_set is None:
         outputs = tf.numpy_function(run, list(tensors), list(dtypes))
     else:

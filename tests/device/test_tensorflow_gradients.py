@@ -17,10 +17,15 @@ import hpc_dl.tensorflow as hvd
 from hpc_dl.compress import unchecked
 from hpc_dl.errors import MismatchError
 from hpc_dl.sync import reducer_cache as reducers
-from hpc_dl.tensorflow import device_gradients, dlpack
+from hpc_dl.tensorflow import device_gradients, dlpack, schedule
 from hpc_dl.tensorflow.devices import physical_index
 
-pytestmark = [pytest.mark.system, pytest.mark.ranks(2, backend="tensorflow", device=("sim", "gpu"))]
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.ranks(2, backend="tensorflow", device="sim"),
+    pytest.mark.ranks(2, comm="torch", backend="tensorflow", device="gpu"),
+    pytest.mark.ranks(2, comm="torch", backend="tensorflow", device="mock", suite="slow"),
+]
 
 #: ``kDLExtDev`` in dlpack.h, which torch maps to its out-of-tree accelerator.
 EXTENSION_DEVICE = 12
@@ -148,7 +153,7 @@ def test_many_gradients_are_handed_over_as_one_tensor(exported):
     assert python_calls(step.get_concrete_function().graph) == [1]
 
 
-@pytest.mark.promise("TensorFlow's GPU code is tested only with CPU memory")
+@pytest.mark.promise("TensorFlow's GPU code is tested only on mock GPUs")
 @pytest.mark.parametrize("jit_compile", [False, True], ids=["graph", "xla"])
 def test_fit_trains_like_one_process_and_exports_each_chunk_once(jit_compile, exported, caplog):
     steps, ranks = 3, hvd.size()
@@ -214,7 +219,7 @@ def test_backward_continues_between_the_chunks(monkeypatch):
     exports = [op for op in operations if op.type == "EagerPyFunc"]
     assert len(exports) == LAYERS
     for number, export in enumerate(exports):
-        needed = device_gradients._ancestors([tensor.op for tensor in export.inputs], set())
+        needed = schedule._ancestors([tensor.op for tensor in export.inputs], set())
         assert [op for op in exports if op in needed] == exports[:number]
 
 
@@ -248,7 +253,8 @@ def test_allreduce(make):
         for x, tensor in zip(reduced, tensors, strict=True):
             assert (x.dtype, x.shape) == (tensor.dtype, tensor.shape)
             np.testing.assert_array_equal(x.numpy().astype(float), sum(range(hvd.size() + 1)))
-    assert counts.to_host == 0, counts
+    # On a GPU the shapes are read back; test_tensorflow_paths.py counts with large tensors.
+    assert counts.to_host == 0 or not simulator.is_installed(), counts
 
 
 @eager_and_graph

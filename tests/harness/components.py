@@ -27,6 +27,12 @@ OPEN_MPI_4 = ROOT / ".venv/external/open-mpi-4"
 _NCCL_HOROVOD = "lib/horovod-nccl/site-packages"
 MOCK_HOROVOD = ROOT / ".venv-cuda" / _NCCL_HOROVOD
 GPU_HOROVOD = Path(sys.prefix, _NCCL_HOROVOD)
+#: Likewise for its build for TensorFlow.
+_TENSORFLOW_HOROVOD = "lib/horovod-tensorflow/site-packages"
+MOCK_TENSORFLOW_HOROVOD = ROOT / ".venv-cuda" / _TENSORFLOW_HOROVOD
+GPU_TENSORFLOW_HOROVOD = Path(sys.prefix, _TENSORFLOW_HOROVOD)
+TENSORFLOW_GPU_WHEEL = ROOT / ".venv-cuda/tensorflow-gpu"
+_WITH_MOCK_TENSORFLOW = (MOCK_GPUS / "tensorflow_gpu/run.sh", CUDA_PYTHON)
 
 #: Begins the reason of every skip that is due to this machine, and not to the test.
 MISSING = "missing component: "
@@ -60,6 +66,9 @@ ENVIRONMENTS = {
     "mock_gpus": Environment((MOCK_GPUS / "run.sh", CUDA_PYTHON)),
     "mock_horovod": Environment((MOCK_GPUS / "run.sh", CUDA_PYTHON), MOCK_HOROVOD),
     "gpu_horovod": Environment(path=GPU_HOROVOD),
+    "mock_tensorflow": Environment(_WITH_MOCK_TENSORFLOW),
+    "mock_tensorflow_horovod": Environment(_WITH_MOCK_TENSORFLOW, MOCK_TENSORFLOW_HOROVOD),
+    "gpu_tensorflow_horovod": Environment(path=GPU_TENSORFLOW_HOROVOD),
     "ecosystem": Environment((CUDA_PYTHON,), ECOSYSTEM),
     "trackers": Environment(path=TRACKERS),
 }
@@ -104,11 +113,11 @@ def _horovod() -> str:
     return ""
 
 
-def _gpu_horovod() -> str:
+def _gpu_horovod(framework: str, folder: Path) -> str:
     from hpc_dl.comm.choice import installed_horovod
 
     build = installed_horovod()
-    if (GPU_HOROVOD / "horovod").exists() or (build is not None and build.nccl):
+    if (folder / "horovod").exists() or (build and build.nccl and framework in build.frameworks):
         return ""
     return f"{sys.prefix} has no Horovod with NCCL; run `make gpu-horovod` with the same GPU_PYTHON"
 
@@ -142,7 +151,15 @@ _CHECKS: dict[str, Callable[[], str]] = {
     "mock_horovod": lambda: _file(
         MOCK_HOROVOD / "horovod", "install nvcc of CUDA 13, and run `make mock-horovod`"
     ),
-    "gpu_horovod": _gpu_horovod,
+    "gpu_horovod": lambda: _gpu_horovod("torch", GPU_HOROVOD),
+    "mock_tensorflow": lambda: _file(
+        TENSORFLOW_GPU_WHEEL / "mock-libraries/libmocktfkernels.so", "run `make mock-tensorflow`"
+    ),
+    "mock_tensorflow_horovod": lambda: _file(
+        MOCK_TENSORFLOW_HOROVOD / "horovod",
+        "install nvcc of CUDA 13, and run `make mock-tensorflow-horovod`",
+    ),
+    "gpu_tensorflow_horovod": lambda: _gpu_horovod("tensorflow", GPU_TENSORFLOW_HOROVOD),
     "ecosystem": lambda: _file(ECOSYSTEM / "stamp", "run `make components`"),
     "trackers": lambda: _file(TRACKERS / "stamp", "run `make components`"),
     "open_mpi_4": lambda: _file(

@@ -44,12 +44,16 @@ class Configuration(NamedTuple):
     def needs(self) -> list[str]:
         """The components without which these processes cannot start."""
         horovod = {"mock": "mock_horovod", "gpu": "gpu_horovod"}.get(self.device, "horovod")
+        mock = "mock_gpus"
+        if self.backend == "tensorflow" and self.device in ("mock", "gpu"):
+            horovod = f"{self.device}_tensorflow_horovod"
+            mock = "mock_tensorflow"
         names = (
             "mpirun" if self.ranks else "",
             # Before the device, because the first environment that is named runs the session.
             horovod if self.comm == "horovod" else "",
             self.backend,
-            {"sim": "simulator", "mock": "mock_gpus", "gpu": "gpu"}.get(self.device, ""),
+            {"sim": "simulator", "mock": mock, "gpu": "gpu"}.get(self.device, ""),
             "tensorflow_gpu" if (self.device, self.backend) == ("gpu", "tensorflow") else "",
         )
         return list(filter(None, names))

@@ -57,7 +57,7 @@ def _variables(session: Session) -> dict[str, str]:
     }
     if device == "gpu":  # Tests compare float32 results with the CPU's.
         variables |= {"NVIDIA_TF32_OVERRIDE": "0", "TF_FORCE_GPU_ALLOW_GROWTH": "true"}
-    if session.environment in ("mock_gpus", "mock_horovod"):
+    if session.environment.startswith("mock_"):
         variables["MOCK_GPU_EXCLUSIVE"] = "1"
     if session.environment and (path := components.ENVIRONMENTS[session.environment].path):
         paths = [str(path), _ENVIRON.get("PYTHONPATH", "")]

@@ -22,6 +22,7 @@ pytestmark = [
     pytest.mark.ranks(1, 3, backend="tensorflow", suite="slow"),
     pytest.mark.ranks(1, 2, 3, comm="horovod", backend="tensorflow", suite="slow"),
     pytest.mark.ranks(2, backend="tensorflow", device="gpu"),
+    pytest.mark.ranks(2, comm="horovod", backend="tensorflow", device="mock", suite="slow"),
 ]
 
 

@@ -17,6 +17,7 @@ import numpy as np
 from hpc_dl.checkpoint.parts.base import LOAD_LAST, entries_of_all, is_model_parallel
 from hpc_dl.checkpoint.saving.snapshot import host_array
 from hpc_dl.core.arrays import gpu_module, gpu_type
+from hpc_dl.world import current, is_initialized
 
 log = logging.getLogger("hpc_dl.checkpoint")
 
@@ -54,6 +55,8 @@ class ProcessGenerators:
             saved = entries_of_all(states, name)
             if saved:
                 generator.write(state_for_rank(saved, rank, generator))
+        if is_initialized() and current().framework == "tensorflow":
+            return  # torch only carries the collectives, which draw no random numbers from it.
         kind = gpu_type()
         unused = kind is not None and f"{kind}.0" not in generators
         if unused and rank == 0 and entries_of_all(states, f"{kind}.0"):
@@ -292,9 +295,9 @@ def _device_generators() -> dict[str, SavableGenerator]:
     if module is None or not getattr(module, "is_initialized", lambda: True)():  # MPS has none.
         return {}
     count = module.device_count()
-    current = module.current_device() if count > 1 else 0
+    own = module.current_device() if count > 1 else 0
     return {
-        f"{gpu_type()}.{number}": DeviceGenerator(module, (current + number) % count)
+        f"{gpu_type()}.{number}": DeviceGenerator(module, (own + number) % count)
         for number in range(count)
     }
 

@@ -1,13 +1,14 @@
 """Binding to ``horovod.tensorflow``, which operates on copies of NumPy arrays."""
 
 from collections.abc import Callable, Sequence
-from functools import lru_cache
+from functools import cache, lru_cache
 from typing import Any
 
 import horovod.tensorflow as hvd
 import numpy as np
 import tensorflow as tf
 from tensorflow.python.eager import context
+from tensorflow.python.framework.kernels import get_registered_kernels_for_op
 
 from hpc_dl.comm.protocol import Array, Op
 
@@ -34,6 +35,8 @@ class TensorFlowBinding:
         # The graphs of a closed group stay here until newer ones replace them.
         self._graph = lru_cache(maxsize=256)(_graph)
         self._zeros = lru_cache(maxsize=256)(_graph_of_zeros)
+        self.gpu = 0
+        """TensorFlow's logical index of this rank's GPU."""
 
     def allreduce(self, x: Array, op: Op, scale: float, name: str, group: Any) -> None:
         # Scale 16-bit floats before the sum, which would overflow with many ranks. Horovod's factor
@@ -56,7 +59,7 @@ class TensorFlowBinding:
 
     def allreduce_zeros(self, kinds: Kinds, op: Op, scale: float, name: str, group: Any) -> None:
         """Take part in the `allreduce_in_graph` of other ranks, on a rank that has joined."""
-        self._zeros(kinds, op, scale, name, group)()
+        self._zeros(kinds, op, scale, name, group, self.gpu)()
 
     def _run(
         self, operation: Callable[..., Any], options: Options, group: Any, *arrays: Array
@@ -65,14 +68,21 @@ class TensorFlowBinding:
         return self._graph(operation, options, group, kinds)(*arrays)
 
 
+@cache
+def runs_over_nccl(operation: str) -> bool:
+    """Return whether an operation takes GPU tensors. A build may have NCCL for all-reduce alone."""
+    kernels = get_registered_kernels_for_op(operation).kernel
+    return bool(hvd.nccl_built()) and any(kernel.device_type == "GPU" for kernel in kernels)
+
+
 def allreduce_in_graph(
-    tensors: Sequence[Any], op: Op, scale: float, name: str, group: Any
+    tensors: Sequence[Any], op: Op, scale: float, name: str, group: Any, gpu: int = 0
 ) -> list[Any]:
     """Add Horovod's operations to the current graph. They run on this rank's GPU if it has one."""
     if op is Op.AVERAGE:
         op, scale = Op.SUM, scale / group.size()
     results = []
-    device = "/GPU:0" if tf.config.get_visible_devices("GPU") else "/CPU:0"
+    device = f"/GPU:{gpu}" if tf.config.get_visible_devices("GPU") else "/CPU:0"
     # Horovod matches operations by name. In a new scope, TensorFlow does not renumber them.
     with tf.device(device), tf.compat.v1.get_default_graph().name_scope("HpcDlAllreduce"):
         for number, tensor in enumerate(tensors):
@@ -100,11 +110,11 @@ def _split_factor(dtype: Any, factor: float) -> tuple[float, float, float]:
 
 
 def _graph_of_zeros(
-    kinds: Kinds, op: Op, scale: float, name: str, group: Any
+    kinds: Kinds, op: Op, scale: float, name: str, group: Any, gpu: int
 ) -> Callable[[], object]:
     with tf.Graph().as_default() as graph:
         zeros = [tf.zeros(shape, dtype) for shape, dtype in kinds]
-        targets = [result.op for result in allreduce_in_graph(zeros, op, scale, name, group)]
+        targets = [result.op for result in allreduce_in_graph(zeros, op, scale, name, group, gpu)]
     session = tf.compat.v1.Session(graph=graph, config=_session_config(uses_gpu=True))
     return lambda: session.run(targets)
 

@@ -238,6 +238,20 @@ def planned(tmp_path: Path, *frameworks: Framework, gpu: toolchain.Gpu = "none")
     return BuildPlan(frameworks, gpu, tools, mpi, key)
 
 
+@pytest.mark.parametrize(("cuda", "warns"), [("12.5.1", False), ("13.0", True)])
+def test_an_nvcc_of_another_major_version_is_named_before_the_build(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    cuda: str,
+    warns: bool,
+) -> None:
+    monkeypatch.setattr(build, "_build_locked", lambda *_: caplog.text)
+    chosen = planned(tmp_path, Framework("tensorflow", "2.21.0", cuda), gpu="nccl")
+    logged = str(build.build(BuildRequest(tmp_path), chosen, {}, print))
+    assert (f"CUDA 12.8, unlike tensorflow 2.21.0 (CUDA {cuda})" in logged) == warns
+
+
 def settings(tmp_path: Path, chosen: BuildPlan, **environ: str) -> dict[str, str]:
     paths = BuildPaths(tmp_path / "bin" / "python", (tmp_path / "mpi", tmp_path / "bin"))
     request = BuildRequest(tmp_path / "cache", jobs=3)
