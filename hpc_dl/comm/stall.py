@@ -197,7 +197,9 @@ class StallWatchdog:
         return list_ranks(ranks) if ranks else ""
 
     def _report(self, waited: float) -> str:
-        if (call := self._oldest_on_device()) is not None:
+        call = self._oldest_on_device()
+        # A call that has not returned on the host may still be waiting for a rank.
+        if call is not None and (self._current is None or call.number < self._calls):
             return (
                 f"rank {self.rank} of {self.size} has waited {waited:.0f} s in {call.description} "
                 f"over {self._name!r}: all ranks have called it, but the GPU has not completed it. "

@@ -83,7 +83,7 @@ def submit_on_device(comm: Communicator, call: Callable[[], Any], device: Any = 
     Args:
         device: The ``torch.device`` of the tensors; by default the current one.
     """
-    if not has_device_streams(comm):
+    if not host_runs_ahead(comm):
         module = device_module()
         if module is not None:
             call = _as_caller(call, module, device)
@@ -152,13 +152,14 @@ class StreamQueue(CommQueue):
         self._device = device
         return self._in_side_stream(call, super().launch, device)
 
-    def submit(self, call: Callable[[], Any]) -> Work:  # type: ignore[override]
+    def submit(self, call: Callable[[], Any], device: Any = None) -> Work:  # type: ignore[override]
         """Run ``call`` on the communication thread, with the caller's device and inference mode."""
         module = device_module()
         if module is None:
             return super().submit(call)
         submit = super().submit
-        device = self._device
+        if device is None:
+            device = self._device
         return self._in_side_stream(
             call, lambda run: submit(_as_caller(run, module, device)), device
         )

@@ -107,6 +107,10 @@ class Reducer:
         if self.device is not None:
             self._submit = functools.partial(submit_on_device, comm, device=self.device)
         self._overlap = len(layout.buckets) > 1 and layout.nbytes >= OVERLAP_BYTES
+        self._pipeline: Any = None
+        """The communicator, if it negotiates several buckets at once, as Horovod does."""
+        if self._overlap and self.device is not None and getattr(comm, "is_stream_ordered", False):
+            self._pipeline = comm
         self._repeatable = None
         if (elastic := as_elastic(comm)) is not None and self.buffers:
             from hpc_dl.sync.repeatable_step import RepeatableStep
@@ -188,7 +192,11 @@ class Reducer:
             return
         while self._next < len(self.buffers):
             self._start(self._next)
-        self._calls.wait()
+        try:
+            self._calls.wait()
+        finally:
+            if self._pipeline is not None:
+                self._submit(self._pipeline.wait_for_buckets).wait()
 
     def finish_with_zeros(self) -> None:
         """Send the rest of a step that an error has interrupted, before this rank joins.
@@ -214,6 +222,8 @@ class Reducer:
         self._next_zeros = (bucket + 1) % len(self.buffers)
         self.buffers[bucket][:] = 0
         self._combine(bucket)
+        if self._pipeline is not None:
+            self._pipeline.wait_for_buckets()
 
     serve = reduce_zeros  # its name in the first release
 
@@ -259,6 +269,8 @@ class Reducer:
         keep_alive(buffer)  # After an error in backward, nothing waits for the reduction.
         if compression is not None:
             self._bytes += compression.run(bucket, buffer)
+        elif self._pipeline is not None:
+            self._pipeline.start_bucket(bucket, buffer, self._op, self._scale)
         else:
             self._comm.allreduce(buffer, self._op, self._scale)
 

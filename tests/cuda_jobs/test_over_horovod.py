@@ -92,9 +92,12 @@ mock.cudaLaunchHostFunc(None, mock.sem_wait, gate)
 works = [comms[i % 2].allreduce_async(bucket) for i, bucket in enumerate(buckets)]
 for work in works:
     work.wait()
+for index, bucket in enumerate(buckets):
+    comms[0].start_bucket(index, bucket, hvd.Average, 1.0)
+comms[0].wait_for_buckets()
 assert not any(work.done() for work in works)
-assert mock.mockCount(b"ncclAllReduce") == 22
-assert mock.mockCount(b"ncclAllReduce bytes") == 22 * 2000
+assert mock.mockCount(b"ncclAllReduce") == 42
+assert mock.mockCount(b"ncclAllReduce bytes") == 42 * 2000
 mock.sem_post(gate)
 print("all enqueued")
 """

@@ -73,16 +73,20 @@ class OverHorovod(ThroughHost):
         try:
             return function(*arguments, self.call_name(collective), self.process_set)
         except Exception as error:
-            text = str(error)
-            for line in text.splitlines():  # TensorFlow puts stacks around Horovod's sentence.
-                if "Mismatched" in line:
-                    raise MismatchError(f"ranks called different collectives: {line}") from error
-            if "has been shut down" in text:
-                raise MismatchError(
-                    f"another rank ended the program or called shutdown(), while rank {self.rank} "
-                    f"waits for it in {self.watchdog.describe_call()}. {REMEDY}"
-                ) from error
+            self.raise_if_mismatch(error)
             raise
+
+    def raise_if_mismatch(self, error: Exception) -> None:
+        """Raise a ``MismatchError`` if an error of Horovod means that the ranks' calls differ."""
+        text = str(error)
+        for line in text.splitlines():  # TensorFlow puts stacks around Horovod's sentence.
+            if "Mismatched" in line:
+                raise MismatchError(f"ranks called different collectives: {line}") from error
+        if "has been shut down" in text:
+            raise MismatchError(
+                f"another rank ended the program or called shutdown(), while rank {self.rank} "
+                f"waits for it in {self.watchdog.describe_call()}. {REMEDY}"
+            ) from error
 
     def watch_for_mixed_join(self) -> None:
         """End the job if the script's own calls of Horovod deadlock with a ``join()``.

@@ -17,7 +17,7 @@ from torch import Tensor
 from hpc_dl.comm.base import Counts, warn_once
 from hpc_dl.comm.choice import STREAM_ORDERED_CALL
 from hpc_dl.comm.horovod.base import MAX_COUNT, REDUCIBLE, Binding, OverHorovod
-from hpc_dl.comm.protocol import Array, Op
+from hpc_dl.comm.protocol import Array, Op, Work
 from hpc_dl.comm.streams import StreamQueue, keep_alive
 from hpc_dl.comm.torch.devices import DeviceCollectives, DeviceTensors, as_bytes, scaled
 from hpc_dl.core.arrays import gpu_module, is_device_tensor
@@ -31,6 +31,7 @@ class HorovodDeviceTensors(DeviceTensors, OverHorovod):
     """Mixin that gives device tensors to Horovod, or copies them if it is built only for CPUs."""
 
     has_device_streams = False
+    _queue: StreamQueue
 
     def _attach(self, binding: Binding, group: Any, ranks: list[int], label: str) -> None:
         super()._attach(binding, group, ranks, label)
@@ -54,6 +55,29 @@ class HorovodDeviceTensors(DeviceTensors, OverHorovod):
         from hpc_dl.comm.horovod.stream_ordered import StreamOrderedCollectives
 
         return StreamOrderedCollectives(self)
+
+    def launch(self, call: Callable[[], object], device: torch.device | None = None) -> Work:
+        """Run ``call`` in a side stream, but on the thread, since it waits for the other ranks."""
+        return self._queue.submit(call, device)
+
+    def start_bucket(self, index: int, x: Any, op: Op, scale: float) -> None:
+        """Start a bucket's all-reduce on a stream-ordered Horovod; see ``wait_for_buckets``."""
+        if self.size == 1 or op is Op.ADASUM or not x.is_floating_point() or not x.numel():
+            self.allreduce(x, op, scale)
+            return
+        op, scale = self._resolve(x, op, scale, "allreduce")
+
+        def start() -> None:
+            devices: Any = self._collectives(x)
+            devices.start_bucket(index, x, op, scale)
+
+        self.run(self._watched("allreduce", x, start))
+
+    def wait_for_buckets(self) -> None:
+        """Make the streams in which ``start_bucket`` was called wait for the results."""
+        devices: Any = self._devices
+        if devices is not None:
+            self.run(devices.wait_for_buckets)
 
     def quiesce(self) -> None:
         """Also wait for the GPU, because Horovod's shutdown destroys NCCL on all ranks."""

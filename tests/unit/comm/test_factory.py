@@ -18,7 +18,7 @@ from hpc_dl.core.launcher_env import LAUNCHER_VARIABLES
 from hpc_dl.errors import LaunchError, MissingComponentError, OptionError
 
 TORCH_ONLY = HorovodBuild(frozenset({"torch"}), nccl=False)
-WITH_NCCL = HorovodBuild(frozenset({"torch", "tensorflow"}), nccl=True)
+WITH_NCCL = HorovodBuild(frozenset({"torch", "tensorflow"}), nccl=True, is_stream_ordered=True)
 
 MPIRUN = {"OMPI_COMM_WORLD_RANK": "0", "OMPI_COMM_WORLD_SIZE": "2"}
 HOROVODRUN = {"HOROVOD_RANK": "0", "HOROVOD_SIZE": "2"}

@@ -13,6 +13,7 @@ choice.has_gpu = lambda framework: True
 choice.gpu_backend = lambda: "nccl"
 print(*choice.choose("torch"))
 """
+PATCHED = "ncclAllReduce horovod_stream_ordered_call"
 WORKS = "def mpi_built(): return True"
 
 
@@ -27,17 +28,34 @@ WORKS = "def mpi_built(): return True"
     ],
 )
 def test_the_choice_on_gpus(version, compiled_for, source, expected, tmp_path):
+    assert choice_with(tmp_path, version, compiled_for, source).startswith(expected)
+
+
+@pytest.mark.parametrize(
+    ("script", "expected"),
+    [
+        (CHOOSE, "torch faster than this Horovod"),
+        (f"import horovod.torch{CHOOSE}", "horovod"),
+        (CHOOSE.replace('"nccl"', '""'), "horovod"),
+    ],
+    ids=["plain", "imports Horovod", "torch without NCCL"],
+)
+def test_an_unpatched_build_is_chosen_only_where_it_is_needed(script, expected, tmp_path):
+    output = choice_with(tmp_path, "0.28.1", "2.5.1", WORKS, "ncclAllReduce", script)
+    assert output.startswith(expected)
+
+
+def choice_with(tmp_path, version, compiled_for, source, symbols=PATCHED, script=CHOOSE):
     files = {
         "torch.py": "__version__ = '2.5.1'",
         "horovod/__init__.py": f"__version__ = {version!r}",
         "horovod/metadata.json": json.dumps({"pytorch": compiled_for}),
         "horovod/torch/__init__.py": source,
-        "horovod/torch/mpi_lib_v2.so": "ncclAllReduce",
+        "horovod/torch/mpi_lib_v2.so": symbols,
     }
     (tmp_path / "horovod/torch").mkdir(parents=True)
     for name, text in files.items():
         (tmp_path / name).write_text(text)
     rank = {"OMPI_COMM_WORLD_RANK": "0", "OMPI_COMM_WORLD_SIZE": "2", "PYTHONPATH": str(tmp_path)}
-    command = [sys.executable, "-c", CHOOSE]
-    output = subprocess.check_output(command, env=os.environ | rank, text=True, timeout=60)
-    assert output.startswith(expected)
+    command = [sys.executable, "-c", script]
+    return subprocess.check_output(command, env=os.environ | rank, text=True, timeout=60)
