@@ -1,39 +1,39 @@
 """Benchmark training steps with hpc_dl.torch, plain horovod.torch and DDP over Gloo.
 
-    python benchmarks/adapter.py [--ranks 2] [--repeats 9] [--models digits,resnet50,small-layers]
+    python benchmarks/adapter.py [--ranks 2] [--rounds 9] [--models digits,resnet50,small-layers]
                                  [--families horovod,mpi,gloo]
 
 The models are on GPUs if there are any; use ``--families horovod`` there.
 
-Each repetition trains a few steps with every peer in turn, so that drift in the machine's speed
-affects all of them equally. ``alone`` is the plain optimizer without any reduction, which is the
-lower bound. ``small-layers`` has 300 layers of 16 x 16, and measures the cost per parameter rather
-than per byte.
+In each round, every peer in turn starts its library, warms up, trains a few timed steps, and shuts
+the library down. Drift in the machine's speed therefore affects all peers equally, and none pays
+for another's threads. hpc_dl has its defaults, DDP its fastest options, and Horovod several cycle
+times, with and without ``groups``.
 
-Horovod's thread wakes every millisecond and spins in MPI, which slows everything else in its
-process, and Gloo has threads too. Each library therefore runs in its own jobs, which alternate.
-Every job includes ``alone``, which shows the cost of these threads. The cost of the replica guard
-is printed as well.
+``alone`` is the plain optimizer without any reduction, which is the lower bound. ``small-layers``
+has 300 layers of 16 x 16, and measures the cost per parameter rather than per byte. The cost of the
+replica guard is measured separately.
 """
 
 import argparse
-import json
+import copy
+import gc
 import os
 import sys
 import tempfile
 import time
-from collections.abc import Callable
-from pathlib import Path
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import NamedTuple
 
 import numpy as np
 import torch
-from rich.console import Console
-from rich.table import Table
+from plain_horovod import YIELD, hpc_dl_over, plain_horovod
+from printing import Results, show
 
 
 class Size(NamedTuple):
-    """A model's input shape, its batch size per rank, and the steps per repetition."""
+    """A model's input shape, its batch size per rank, and the steps per round."""
 
     shape: tuple[int, ...]
     classes: int
@@ -42,15 +42,23 @@ class Size(NamedTuple):
 
 
 SIZES = {
-    "digits": Size((1, 8, 8), 10, 32, 40),
+    "digits": Size((1, 8, 8), 10, 32, 20),
     "resnet50": Size((3, 32, 32), 10, 16, 2),
-    "small-layers": Size((16,), 16, 8, 10),
+    "small-layers": Size((16,), 16, 8, 5),
 }
-#: The libraries, each of which runs in its own jobs.
-FAMILIES = ("horovod", "mpi", "gloo")
+ALONE = "alone"
 DDP = "DDP over gloo"
-#: The number of times that the jobs alternate.
-ROUNDS = 2
+OURS = {"hpc_dl over mpi": "mpi", "hpc_dl over horovod": "horovod"}
+#: Horovod's cycle time in milliseconds, and its ``groups``. The first entry has its defaults.
+HOROVOD = {
+    "horovod.torch": (1.0, None),
+    "horovod.torch, 5 ms": (5.0, None),
+    "horovod.torch, one group": (1.0, 1),
+    "horovod.torch, one group, 0.1 ms": (0.1, 1),
+}
+FAMILIES = {"mpi": ["hpc_dl over mpi"], "horovod": ["hpc_dl over horovod", *HOROVOD], "gloo": [DDP]}
+#: DDP and hpc_dl lay their buckets out again after the first step.
+WARM_UP_STEPS = 2
 
 
 def model_of(name: str) -> torch.nn.Module:
@@ -67,68 +75,70 @@ def model_of(name: str) -> torch.nn.Module:
     return digits_cnn() if name == "digits" else resnet50(classes=SIZES[name].classes)
 
 
-def peers_of(name: str, family: str) -> dict[str, Callable[[], None]]:
-    """Return a function for each peer that runs one training step."""
-    import hpc_dl.torch as hvd
+@contextmanager
+def distributed(
+    peer: str, model: torch.nn.Module, store: str
+) -> Iterator[tuple[torch.nn.Module, torch.optim.Optimizer]]:
+    """Yield a peer's model and optimizer while its library runs."""
+    from mpi4py import MPI
 
-    def stepper(wrap: Callable[..., torch.optim.Optimizer] | None, model: torch.nn.Module):
-        model.to(hvd.device())
-        optimizer = torch.optim.SGD(model.parameters(), lr=1e-4, momentum=0.9)
-        if wrap is not None:
-            named = list(model.named_parameters())
-            optimizer = wrap(optimizer, named_parameters=named)
-        size = SIZES[name]
-        x, y = torch.randn(size.batch, *size.shape), torch.randint(size.classes, (size.batch,))
-        x, y = x.to(hvd.device()), y.to(hvd.device())
+    optimizer = torch.optim.SGD(model.parameters(), lr=1e-4, momentum=0.9)
+    named = list(model.named_parameters())
+    if peer in OURS:
+        with hpc_dl_over(OURS[peer]) as hvd:
+            # The guard's checks become exponentially rarer, so it is timed separately.
+            yield model, hvd.DistributedOptimizer(optimizer, named, guard=False)
+    elif peer in HOROVOD:
+        cycle_ms, groups = HOROVOD[peer]
+        with plain_horovod(cycle_ms) as horovod:
+            yield model, horovod.DistributedOptimizer(optimizer, named, groups=groups)
+    elif peer == DDP:
+        os.environ["GLOO_SOCKET_IFNAME"] = "lo"
+        world = MPI.COMM_WORLD
+        torch.distributed.init_process_group(
+            "gloo", init_method=f"file://{store}", rank=world.rank, world_size=world.size
+        )
+        # The other peers do not broadcast buffers either.
+        ddp = torch.nn.parallel.DistributedDataParallel(
+            model, gradient_as_bucket_view=True, batched_grad_copy=True, forward_sync_buffers=False
+        )
+        yield ddp, optimizer
+        torch.distributed.destroy_process_group()
+    else:
+        yield model, optimizer
 
-        def step() -> None:
+
+def step_seconds(model: torch.nn.Module, optimizer: torch.optim.Optimizer, size: Size) -> float:
+    """Return the mean time of a step after the warm-up."""
+    from mpi4py import MPI
+
+    device = next(model.parameters()).device
+    x = torch.randn(size.batch, *size.shape, device=device)
+    y = torch.randint(size.classes, (size.batch,), device=device)
+
+    def train(steps: int) -> None:
+        for _ in range(steps):
             optimizer.zero_grad()
             torch.nn.functional.cross_entropy(model(x), y).backward()
             optimizer.step()
+        torch.get_device_module(device).synchronize()
+        MPI.COMM_WORLD.Barrier()
 
-        return step
-
-    peers = {"alone": stepper(None, model_of(name))}
-    if family == "gloo":
-        ddp = torch.nn.parallel.DistributedDataParallel(model_of(name))
-        return peers | {DDP: stepper(None, ddp)}
-    ours = stepper(hvd.DistributedOptimizer, model_of(name))
-    if family == "horovod":
-        import horovod.torch as horovod
-
-        peers["horovod.torch"] = stepper(horovod.DistributedOptimizer, model_of(name))
-    return peers | {f"hpc_dl over {family}": ours}
+    gc.collect()  # Otherwise a timed step might free the previous peer's model.
+    train(WARM_UP_STEPS)
+    start = time.perf_counter()
+    train(size.steps)
+    return (time.perf_counter() - start) / size.steps
 
 
-def measure(name: str, family: str, repeats: int) -> dict[str, list[float]]:
-    """Return each peer's seconds per step, for each repetition."""
-    import hpc_dl.torch as hvd
-
-    peers, steps = peers_of(name, family), SIZES[name].steps
-    seconds: dict[str, list[float]] = {peer: [] for peer in peers}
-    for repeat in range(-2, repeats):
-        order = list(peers)
-        shift = repeat % len(order)
-        for peer in order[shift:] + order[:shift]:
-            hvd.barrier()
-            start = time.perf_counter()
-            for _ in range(steps):
-                peers[peer]()
-            torch.get_device_module(hvd.device()).synchronize()
-            hvd.barrier()
-            if repeat >= 0:
-                seconds[peer].append((time.perf_counter() - start) / steps)
-    return seconds
-
-
-def guard_seconds(name: str, repeats: int) -> float:
+def guard_seconds(model: torch.nn.Module, repeats: int) -> float:
     """Return the median seconds of one comparison of the replicas."""
     import hpc_dl.torch as hvd
     from hpc_dl.arrays import host_view
     from hpc_dl.sync.replica_guard import check_replicas
     from hpc_dl.world import current
 
-    model, taken = model_of(name), []
+    taken = []
     for _ in range(repeats):
         hvd.barrier()
         start = time.perf_counter()
@@ -138,119 +148,72 @@ def guard_seconds(name: str, repeats: int) -> float:
     return float(np.median(taken))
 
 
-def rank_main(models: list[str], family: str, repeats: int, out: str) -> None:
-    """Measure on this rank; rank 0 writes the results."""
-    import hpc_dl.torch as hvd
+def table(title: str, seconds: dict[str, list[float]]) -> Results:
+    """Compare each peer with DDP and with Horovod's fastest setting, round by round."""
+    references = []
+    if "horovod.torch" in seconds:
+        references.append(min(HOROVOD, key=lambda peer: np.median(seconds[peer])))
+    if DDP in seconds:
+        references.append(DDP)
+    rows = []
+    for peer, taken in seconds.items():
+        low, middle, high = np.percentile(taken, [25, 50, 75]) * 1e3
+        row = [peer, f"{middle:.1f} ({low:.1f}-{high:.1f})"]
+        for other in references:
+            low, middle, high = np.percentile(np.divide(taken, seconds[other]), [25, 50, 75])
+            row.append(f"{middle:.2f} ({low:.2f}-{high:.2f})")
+        rows.append(row)
+    return Results(title, ("peer", "ms/step", *(f"/ {other}" for other in references)), rows)
 
+
+def rank_main(options: argparse.Namespace) -> None:
+    """Measure on this rank; rank 0 prints the results."""
     torch.set_num_threads(1)
-    hvd.init("horovod" if family == "horovod" else "mpi")
-    if family == "gloo":
-        os.environ["GLOO_SOCKET_IFNAME"] = "lo"
-        torch.distributed.init_process_group(
-            "gloo", init_method=f"file://{out}.gloo", rank=hvd.rank(), world_size=hvd.size()
-        )
-    results = {
-        name: {"seconds": measure(name, family, repeats), "guard": guard_seconds(name, repeats)}
-        for name in models
-    }
-    if hvd.rank() == 0:
-        Path(out).write_text(json.dumps({"size": hvd.size(), "models": results}))
-    if family == "gloo":
-        torch.distributed.destroy_process_group()
-
-
-def over_alone(seconds: dict[str, list[float]], peer: str) -> np.ndarray:
-    """Return the ratio of a peer's time to that of ``alone``, for each repetition."""
-    return np.array(seconds[peer]) / np.array(seconds["alone"])
-
-
-def show(results: dict[str, list[dict]], ranks: int, console: Console) -> None:
-    """Print one table from the jobs of each family."""
-    table = Table(title=f"training steps on {ranks} ranks, medians (quartiles)")
-    for column in ("model", "peer", "samples/s", "ms/step", "vs. alone", "vs. horovod.torch"):
-        table.add_column(column, justify="left" if column in ("model", "peer") else "right")
-    for name in next(iter(results.values()))[0]:
-        merged = {
-            (family, peer): np.concatenate([job[name]["seconds"][peer] for job in jobs])
-            for family, jobs in results.items()
-            for peer in jobs[0][name]["seconds"]
-        }
-        relative = {
-            (family, peer): np.concatenate([over_alone(job[name]["seconds"], peer) for job in jobs])
-            for family, jobs in results.items()
-            for peer in jobs[0][name]["seconds"]
-        }
-        reference = np.median(merged.get(("horovod", "horovod.torch"), np.nan)) * 1e3
-        for (family, peer), taken in merged.items():
-            low, middle, high = np.percentile(taken * 1e3, [25, 50, 75])
-            ratio = float(np.median(relative[family, peer]))
-            table.add_row(
-                name,
-                f"{peer} ({family} job)" if peer == "alone" else peer,
-                f"{SIZES[name].batch * ranks / middle * 1e3:.0f}",
-                f"{middle:.2f} ({low:.2f}-{high:.2f})",
-                f"{ratio:.3f}",
-                "" if np.isnan(reference) else f"{reference / middle:.2f} x as fast",
-            )
-    console.print(table)
-    for name in results["horovod"][0] if "horovod" in results else ():
-        turns = [job[name]["seconds"] for job in results["horovod"]]
-        ratios = [np.divide(turn["hpc_dl over horovod"], turn["horovod.torch"]) for turn in turns]
-        low, middle, high = np.percentile(ratios, [25, 50, 75])
-        console.print(
-            f"{name}: a step over Horovod takes {middle:.2f} ({low:.2f}-{high:.2f}) of the time of "
-            "horovod.torch in the same repetition"
-        )
-    for name in results["mpi"][0] if "mpi" in results else ():
-        jobs = [job[name] for job in results["mpi"]]
-        share = np.median([j["guard"] / np.median(j["seconds"]["hpc_dl over mpi"]) for j in jobs])
-        console.print(
-            f"{name}: one comparison of the replicas takes {share:.2f} of a step; 14 in 10,000 "
-            f"steps are {14 * share / 10_000:.4%} of the time"
-        )
-
-
-def run_job(options: argparse.Namespace, family: str) -> dict:
-    """Launch the ranks of one job and return what they measured."""
-    from hpc_dl.launch.driver.request import Request, launch
-
-    with tempfile.TemporaryDirectory() as folder:
-        out = str(Path(folder, "results.json"))
-        request = Request(
-            script=__file__,
-            arguments=[
-                *("--models", options.models, "--repeats", str(options.repeats)),
-                *("--family", family, "--out", out),
-            ],
-            ranks=options.ranks,
-            # One thread, because each rank has one core on a fully occupied node.
-            environment={"OMP_NUM_THREADS": "1"},
-        )
-        code = launch(request, sys.stdout.buffer, sys.stderr.buffer).code
-        if code:
-            sys.exit(code)
-        results: dict = json.loads(Path(out).read_text())["models"]
-        return results
+    peers = [ALONE]
+    for family in options.families.split(","):
+        peers += FAMILIES[family]
+    for name in options.models.split(","):
+        initial = model_of(name)
+        with hpc_dl_over("mpi") as hvd:
+            rank = hvd.rank()
+            guard = guard_seconds(initial, options.rounds)
+            initial.to(hvd.device())
+        gc.freeze()  # This keeps the collections between the turns short.
+        seconds: dict[str, list[float]] = {peer: [] for peer in peers}
+        for number in range(options.rounds):
+            store = f"{options.folder}/{name}-{number}"
+            shift = number % len(peers)
+            for peer in peers[shift:] + peers[:shift]:
+                with distributed(peer, copy.deepcopy(initial), store) as (model, optimizer):
+                    seconds[peer].append(step_seconds(model, optimizer, SIZES[name]))
+        if rank == 0:
+            show(table(f"{name} on {options.ranks} ranks: medians (quartiles)", seconds))
+            print(f"one check of the replica guard takes {guard * 1e3:.1f} ms", flush=True)
 
 
 def main() -> None:
-    """Launch the jobs and print what they measured."""
+    """Launch the ranks."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--ranks", type=int, default=2)
-    parser.add_argument("--repeats", type=int, default=9)
+    parser.add_argument("--rounds", "--repeats", type=int, default=9)
     parser.add_argument("--models", default=",".join(SIZES))
     parser.add_argument("--families", default=",".join(FAMILIES))
-    parser.add_argument("--family", choices=FAMILIES, help="(internal)")
-    parser.add_argument("--out", help="(internal)")
+    parser.add_argument("--folder", help=argparse.SUPPRESS)
     options = parser.parse_args()
-    if options.out:
-        rank_main(options.models.split(","), options.family, options.repeats, options.out)
+    if options.folder:
+        rank_main(options)
         return
-    results: dict[str, list[dict]] = {family: [] for family in options.families.split(",")}
-    for _ in range(ROUNDS):
-        for family in results:
-            results[family].append(run_job(options, family))
-    show(results, options.ranks, Console(width=110))
+    from hpc_dl.launch.driver.request import Request, launch
+
+    with tempfile.TemporaryDirectory() as folder:
+        request = Request(
+            script=__file__,
+            arguments=[*sys.argv[1:], "--folder", folder],
+            ranks=options.ranks,
+            # One thread, because each rank has one core on a fully occupied node.
+            environment={"OMP_NUM_THREADS": "1", **YIELD},
+        )
+        sys.exit(launch(request, sys.stdout.buffer, sys.stderr.buffer).code)
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
 """Benchmark the all-reduce within a node: hpc_dl against Horovod, mpi4py and Gloo.
 
-    python benchmarks/allreduce.py [--ranks 2,4] [--sizes 4KB,100MB] [--repeats 4] [--rounds 3]
-                                   [--peers 'hvd.allreduce_,horovod.torch'] [--together]
+    python benchmarks/allreduce.py [--ranks 2,4] [--sizes 4KB,100MB] [--repeats 4] [--rounds 5]
+                                   [--peers 'hvd.allreduce_,horovod.torch']
                                    [--plot FILE] [--json FILE] [--markdown FILE]
 
 ``hvd.allreduce_``, ``over horovod`` (the same call after ``hvd.init("horovod")``) and the other
@@ -14,10 +14,9 @@ shared memory. Times are those of the slowest rank. Figures are medians over all
 rounds, spreads are interquartile ranges, and ratios are ratios of medians.
 
 Horovod's background thread stays awake and slows whatever else runs in its process: Open
-MPI's own all-reduce of 4 KB takes four times as long beside it. Each library therefore has its
-own processes, and all of them run in every round, so that drift in the machine's speed affects
-them equally. Within a process, peers alternate in every repetition. ``--together``
-puts all peers but ``over horovod`` in the same processes, to show the difference.
+MPI's own all-reduce of 4 KB takes four times as long beside it. It therefore has its own job,
+which alternates with that of the other peers. Horovod runs with its default cycle time of 1 ms,
+which dominates a small all-reduce, and with shorter ones. hpc_dl runs with its defaults.
 """
 
 import argparse
@@ -32,6 +31,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
+from plain_horovod import YIELD, hpc_dl_over, plain_horovod
 from rich.console import Console
 from rich.table import Table
 
@@ -40,18 +40,19 @@ UNITS = {"KB": 1 << 10, "MB": 1 << 20}
 WINDOW, ORDINARY, OVER_HOROVOD = "bucket", "hvd.allreduce_", "over horovod"
 TCP, ELASTIC = "tcp bucket", "elastic step"
 HOROVOD, MPI4PY, GLOO, COPY = "horovod.torch", "mpi4py", "torch gloo", "copy"
-PEERS = (ORDINARY, WINDOW, TCP, ELASTIC, OVER_HOROVOD, HOROVOD, MPI4PY, GLOO, COPY)
-#: Peers that share processes; the copy is measured beside the first.
-FAMILIES = ((WINDOW, ORDINARY, TCP, ELASTIC, MPI4PY, COPY), (OVER_HOROVOD,), (HOROVOD,), (GLOO,))
-#: A process has only one ``hvd.init``, so even ``--together`` needs two jobs.
-TOGETHER = ([peer for peer in PEERS if peer != OVER_HOROVOD], [OVER_HOROVOD])
+#: Horovod's cycle times, in milliseconds.
+CYCLES = {HOROVOD: 1.0, "horovod 0.1 ms": 0.1, "horovod 0 ms": 0.0}
+PEERS = (ORDINARY, WINDOW, TCP, ELASTIC, OVER_HOROVOD, *CYCLES, MPI4PY, GLOO, COPY)
+WITH_HOROVOD = (OVER_HOROVOD, *CYCLES)
+#: Peers that share processes.
+FAMILIES = ((WINDOW, ORDINARY, TCP, ELASTIC, MPI4PY, GLOO, COPY), WITH_HOROVOD)
 #: Pairs whose ratio of times is printed.
 RATIOS = (
     (WINDOW, COPY),
     (ORDINARY, COPY),
     (TCP, WINDOW),
     (ELASTIC, WINDOW),
-    (ORDINARY, HOROVOD),
+    *((ORDINARY, peer) for peer in CYCLES),
     (ORDINARY, GLOO),
     (ORDINARY, MPI4PY),
     (OVER_HOROVOD, HOROVOD),
@@ -83,34 +84,26 @@ class Libraries(NamedTuple):
     ours: Any
     tcp: Any
     elastic: Any
-    horovod: Any
     gloo: Any
 
 
 def start_libraries(peers: Sequence[str], folder: str) -> Libraries:
     """Initialize the libraries that the peers need on this rank."""
-    import hpc_dl.torch as hvd
     from hpc_dl.world import current
 
-    # First, so that MPI starts as it does in a job.
-    hvd.init("horovod" if OVER_HOROVOD in peers else "mpi")
     ours = current().comm
     from mpi4py import MPI
 
-    tcp = elastic = horovod = gloo = None
+    tcp = elastic = gloo = None
     if {TCP, ELASTIC} & {*peers}:
         tcp, elastic = connect_members(MPI.COMM_WORLD)
-    if HOROVOD in peers:
-        import horovod.torch as horovod
-
-        horovod.init()
     if GLOO in peers:
         import torch.distributed as gloo
 
         os.environ["GLOO_SOCKET_IFNAME"] = "lo"
         store = f"file://{folder}/gloo-{ours.size}"
         gloo.init_process_group("gloo", init_method=store, rank=ours.rank, world_size=ours.size)
-    return Libraries(MPI, ours, tcp, elastic, horovod, gloo)
+    return Libraries(MPI, ours, tcp, elastic, gloo)
 
 
 def connect_members(world: Any) -> tuple[Any, Any]:
@@ -160,7 +153,7 @@ def operations(
 
     import hpc_dl.torch as hvd
 
-    mpi, ours, tcp, elastic, horovod, gloo = libraries
+    mpi, ours, tcp, elastic, gloo = libraries
     count = nbytes // 4
     window, source = (ours.allocate(nbytes).view(np.float32) for _ in range(2))
     shared = (tcp or ours).allocate(nbytes).view(np.float32)
@@ -172,7 +165,6 @@ def operations(
         TCP: lambda: tcp.allreduce(shared),
         ELASTIC: elastic_step(elastic, nbytes) if ELASTIC in peers else None,
         OVER_HOROVOD: lambda: hvd.allreduce_(tensor[OVER_HOROVOD], op=hvd.Sum),
-        HOROVOD: lambda: horovod.allreduce_(tensor[HOROVOD], op=horovod.Sum, name=f"raw.{nbytes}"),
         MPI4PY: lambda: mpi.COMM_WORLD.Allreduce(mpi.IN_PLACE, array[MPI4PY]),
         GLOO: lambda: gloo.all_reduce(tensor[GLOO]),
         COPY: lambda: np.copyto(window, source),
@@ -180,11 +172,12 @@ def operations(
     return {peer: every[peer] for peer in peers}
 
 
-def measure(libraries: Libraries, peers: Sequence[str], nbytes: int, repeats: int) -> Seconds:
+def measure(
+    mpi: Any, operation: dict[str, Callable[[], Any]], nbytes: int, repeats: int
+) -> Seconds:
     """Return each peer's seconds per call, for each repetition."""
-    mpi = libraries.mpi
     world = mpi.COMM_WORLD
-    operation = operations(libraries, peers, nbytes)
+    peers = list(operation)
     seconds: Seconds = {peer: [] for peer in peers}
     for repeat in range(-2, repeats):
         shift = repeat % len(peers)
@@ -206,8 +199,23 @@ def rank_main(peers: Sequence[str], sizes: Sequence[str], repeats: int, folder: 
     import torch
 
     torch.set_num_threads(1)
-    libraries = start_libraries(peers, folder)
-    results = {size: measure(libraries, peers, bytes_of(size), repeats) for size in sizes}
+    results: Results = {size: {} for size in sizes}
+    others = [peer for peer in peers if peer not in CYCLES]
+    communicator = "horovod" if OVER_HOROVOD in peers else "mpi"
+    # This comes first, so that MPI starts as it does in a job.
+    with hpc_dl_over(communicator):
+        libraries = start_libraries(others, folder)
+        for size in sizes:
+            if operation := operations(libraries, others, bytes_of(size)):
+                results[size] |= measure(libraries.mpi, operation, bytes_of(size), repeats)
+    for peer in peers:
+        if peer not in CYCLES:
+            continue
+        with plain_horovod(CYCLES[peer]) as horovod:
+            for size in sizes:
+                tensor = torch.ones(bytes_of(size) // 4)
+                call = functools.partial(horovod.allreduce_, tensor, op=horovod.Sum, name=size)
+                results[size] |= measure(libraries.mpi, {peer: call}, bytes_of(size), repeats)
     if libraries.ours.rank == 0:
         Path(folder, "results.json").write_text(json.dumps(results))
 
@@ -216,13 +224,16 @@ def measure_on(ranks: int, peers: Sequence[str], sizes: Sequence[str], repeats: 
     """Run this program on some ranks and return what they measured."""
     from hpc_dl.launch.driver.request import Request, launch
 
+    environment = {"OMP_NUM_THREADS": "1"}
+    if peers[0] in WITH_HOROVOD:
+        environment |= YIELD
     with tempfile.TemporaryDirectory() as folder:
         arguments = ["--peers", ",".join(peers), "--sizes", ",".join(sizes)]
         request = Request(
             script=__file__,
             arguments=[*arguments, "--repeats", str(repeats), "--folder", folder],
             ranks=ranks,
-            environment={"OMP_NUM_THREADS": "1"},
+            environment=environment,
         )
         code = launch(request, sys.stdout.buffer, sys.stderr.buffer).code
         if code:
@@ -352,8 +363,7 @@ def main() -> None:
     parser.add_argument("--ranks", default="2,4")
     parser.add_argument("--sizes", default=SIZES)
     parser.add_argument("--repeats", type=int, default=4)
-    parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--together", action="store_true")
+    parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--plot", type=Path)
     parser.add_argument("--json", type=Path)
     parser.add_argument("--markdown", type=Path)
@@ -369,12 +379,11 @@ def main() -> None:
     peers = options.peers.split(",")
     if unknown := [peer for peer in peers if peer not in PEERS]:
         parser.error(f"unknown peers: {', '.join(unknown)}; valid: {', '.join(PEERS)}")
-    groups = TOGETHER if options.together else FAMILIES
-    families = [chosen for group in groups if (chosen := [p for p in group if p in peers])]
+    families = [chosen for group in FAMILIES if (chosen := [p for p in group if p in peers])]
     everything: dict[int, Results] = {}
     for ranks in map(int, options.ranks.split(",")):
         everything[ranks] = measure_in_rounds(ranks, families, sizes, repeats, options.rounds)
-        show(ranks, everything[ranks], Console(width=130))
+        show(ranks, everything[ranks], Console(width=180))
     if options.plot:
         plot(everything, options.plot)
     if options.json:

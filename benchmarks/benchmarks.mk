@@ -51,8 +51,8 @@ bench-scale: .venv/stamp-all  ## cost of each phase of a job at 64, 512 and 8,19
 bench-checkpoint: .venv/stamp-all  ## training stall and write time of a checkpoint
 	$(PYTHON) benchmarks/checkpoint.py
 
-bench-elastic: horovod  ## goodput under rank failures, against restarts and Horovod
-	$(PYTHON) benchmarks/elastic.py --picture docs/pictures/elastic.png
+bench-elastic: horovod  ## work lost in a rank failure, against restarts and Horovod
+	$(PYTHON) benchmarks/elastic.py
 
 bench-stopping: .venv/stamp-all  ## steps lost when Slurm stops a job, against sbatch with torchrun (root)
 	$(PYTHON) benchmarks/stopping.py

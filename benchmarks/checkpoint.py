@@ -4,7 +4,8 @@
 
 Every rank holds the same state, as in data-parallel training. The peers save it in turn, and two
 times are measured: how long training stalls, and how long it takes until everything is on disk.
-``copy`` is one copy of the state in memory, the lower bound of an asynchronous save's stall.
+``copy`` is one copy of the state in memory. The ``Checkpointer`` reuses its buffer, so its closest
+peer is ``async_save`` with a reused stager and a cached plan. The first save of each is not timed.
 
 Then a training loop runs for ``--loop`` seconds with checkpoints at the self-tuned interval, and is
 compared with the same loop without checkpoints. It assumes a failure rate so high that only the
@@ -64,6 +65,7 @@ def save_with_torch(state: dict[str, torch.Tensor], folder: Path) -> None:
 def peers_of(state: dict[str, torch.Tensor], folder: Path) -> dict[str, Callable[[], Taken]]:
     """Return a function for each peer that saves once."""
     import torch.distributed.checkpoint as dcp
+    from torch.distributed.checkpoint.staging import DefaultStager, StagingOptions
 
     from hpc_dl.checkpoint import Checkpointer
 
@@ -104,6 +106,26 @@ def peers_of(state: dict[str, torch.Tensor], folder: Path) -> dict[str, Callable
         future = dcp.async_save({"state": state}, checkpoint_id=folder / f"dcp-{next(steps)}")
         return future.result
 
+    # These options serve GPUs, and saves in another process.
+    stager = DefaultStager(
+        StagingOptions(
+            use_pinned_memory=False,
+            use_shared_memory=False,
+            use_async_staging=False,
+            use_non_blocking_copy=False,
+        )
+    )
+    planner = dcp.DefaultSavePlanner(enable_plan_caching=True)
+
+    def with_reused_stager() -> Callable[[], object]:
+        future = dcp.async_save(
+            {"state": state},
+            checkpoint_id=folder / f"dcp-{next(steps)}",
+            async_stager=stager,
+            planner=planner,
+        )
+        return future.result
+
     begins = {
         "copy": copy,
         "hpc_dl, asynchronous": ours(True),
@@ -111,6 +133,7 @@ def peers_of(state: dict[str, torch.Tensor], folder: Path) -> dict[str, Callable
         "torch.save on rank 0": with_torch,
         "torch dcp": with_dcp,
         "torch dcp, asynchronous": with_async_dcp,
+        "torch dcp, reused stager": with_reused_stager,
     }
     return {name: lambda begin=begin: timed(begin) for name, begin in begins.items()}
 
@@ -154,7 +177,9 @@ def rank_main(options: argparse.Namespace) -> None:
             if hvd.rank() == 0:
                 for old in folder.glob("dcp-*"):
                     shutil.rmtree(old)
-    overhead = loop_overhead(state, folder, options.loop)
+    overhead = None
+    if options.loop:
+        overhead = loop_overhead(state, folder, options.loop)
     if hvd.rank() == 0:
         Path(options.out).write_text(json.dumps({"taken": taken, "overhead": overhead}))
     dist.destroy_process_group()
@@ -218,7 +243,7 @@ def main() -> None:
     parser.add_argument("--megabytes", type=int, default=512)
     parser.add_argument("--ranks", type=int, default=2)
     parser.add_argument("--repeats", type=int, default=7)
-    parser.add_argument("--loop", type=float, default=60, help="seconds")
+    parser.add_argument("--loop", type=float, default=60, help="seconds; 0 skips the loop")
     parser.add_argument(
         "--folder", help="where to save (default: a new directory in the current one)"
     )
@@ -248,7 +273,8 @@ def main() -> None:
     results = table(measured["taken"], options.megabytes, options.ranks)
     show(results)
     print(markdown(results))
-    print(f"a loop with saves at the self-tuned interval takes {measured['overhead']:+.2%}")
+    if options.loop:
+        print(f"a loop with saves at the self-tuned interval takes {measured['overhead']:+.2%}")
 
 
 if __name__ == "__main__":

@@ -1,15 +1,15 @@
-"""Benchmark the goodput of a job that loses ranks at regular intervals.
+"""Benchmark the work that a job loses when a rank fails.
 
-    python benchmarks/elastic.py --picture docs/pictures/elastic.png
+    python benchmarks/elastic.py [--rounds 5] [--node-after 20] [--comm tcp]
 
-The same training run uses four ranks. A random one is killed every 30 s, and a replacement node is
-available 20 s later. Three kinds of recovery are compared: replacing the lost rank while the others
-continue, restarting from the newest checkpoint, and Horovod's elastic mode over Gloo.
+A job trains on three ranks, until a random one is killed and all three train again. Three kinds of
+recovery take turns: replacing the lost rank while the others continue, restarting from a checkpoint
+that is saved every second, and Horovod's elastic mode over Gloo, which commits every step. Each
+failure gets a new job, so that no method pays for a backoff or for an earlier failure.
 
-The ranks share the CPUs, so steps mostly sleep to simulate an accelerator. Useful time is the
-undisturbed duration of the steps that were not repeated. It is reported as a fraction of the time
-of the running ranks, and of the time of the available nodes, which includes the startup of new
-ranks. A restart does not have to wait for the replacement node.
+The ranks share the CPUs, so steps mostly sleep to simulate an accelerator. Lost work is the time by
+which the job falls behind an uninterrupted one. It includes repeated steps, and the absent rank's
+time until its replacement trains. A restart does not have to wait for ``--node-after``.
 """
 
 import importlib.util
@@ -29,19 +29,20 @@ from typing import IO, NamedTuple
 import click
 from printing import Results, show
 
-RANKS, LEAST = 4, 2
+RANKS = 3
+LEAST = 2
+#: The steps of all ranks that show that a job has recovered.
+RECOVERED_STEPS = 3
 TRAINING = Path(__file__).parent / "workloads" / "elastic_training.py"
 #: The timeouts for the first step of all ranks, and for the end of a job.
 START_TIMEOUT, END_TIMEOUT = 120.0, 30.0
 
 
 class FailureSchedule(NamedTuple):
-    """The failures that each job experiences."""
+    """The failure that each job experiences."""
 
     seconds: float
-    """The duration of the observation, from the first step on."""
-    loss_every: float
-    """The seconds between two failures; the first comes after half of this time."""
+    """The period over which throughput is computed, and the longest observation."""
     node_after: float
     """The seconds until a replacement node is available."""
     step: float
@@ -52,18 +53,17 @@ class Step(NamedTuple):
     """A step that was not repeated later."""
 
     time: float
-    """The time at which the first rank completed it."""
+    """The time at which the last rank completed it."""
     number: int
     size: int
     """The number of ranks."""
 
 
 class Measured(NamedTuple):
-    """The observed steps and failures of a job."""
+    """The observed steps and the failure of a job."""
 
     steps: list[Step]
-    losses: list[float]
-    """The times at which ranks were killed."""
+    killed: float
     began: float
     ended: float
 
@@ -75,8 +75,6 @@ class Way:
     """A method of recovering from a rank failure."""
 
     name = ""
-    waits_for_nodes = True
-    """Whether the job runs with one rank less until a node is available."""
 
     def command(self, folder: Path, plan: FailureSchedule) -> list[str]:
         """Return the command of the job, which writes into ``folder``."""
@@ -89,9 +87,7 @@ class Way:
         """Provide a node for each rank that was lost long enough ago."""
 
     def _training(self, loop: str, folder: Path, plan: FailureSchedule) -> list[str]:
-        options = {"--step": plan.step, "--losses": plan.loss_every}
-        words = [str(word) for option in options.items() for word in option]
-        return [str(TRAINING), loop, str(folder), *words]
+        return [str(TRAINING), loop, str(folder), "--step", str(plan.step)]
 
 
 class Elastic(Way):
@@ -110,7 +106,7 @@ class Elastic(Way):
 class Restart(Way):
     """Recovery by restarting the job from a checkpoint."""
 
-    name, waits_for_nodes = "restart from a checkpoint", False
+    name = "restart from a checkpoint"
 
     def command(self, folder: Path, plan: FailureSchedule) -> list[str]:
         launch = [sys.executable, "-m", "hpc_dl.cli", "launch", "-n", str(RANKS)]
@@ -168,7 +164,7 @@ def why_not_horovod() -> str:
 
 
 def run(way: Way, plan: FailureSchedule, seed: int) -> Measured:
-    """Run a job, kill ranks on schedule, and terminate it."""
+    """Run a job, kill a rank, and terminate the job once it has recovered."""
     chooser = random.Random(seed)
     with tempfile.TemporaryDirectory() as name, open(Path(name, "output"), "w+") as output:
         folder = Path(name)
@@ -198,20 +194,28 @@ def _disturb(
             output.seek(0)
             raise click.ClickException(f"{way.name}: the job did not begin:\n{output.read()}")
         time.sleep(0.05)
-    began, losses = time.time(), list[float]()
-    while (now := time.time()) < began + plan.seconds:
-        if job.poll() is not None:
-            break  # which counts as time without a useful step
+    # The failure comes after the first save, at a random point between two saves.
+    time.sleep(1.5 + chooser.random())
+    began = read_steps(folder)[0].time
+    process = chooser.choice(working_ranks(folder))
+    way.lose(process, folder)
+    (folder / "lost").touch()
+    os.kill(process, signal.SIGKILL)
+    killed = time.time()
+    while time.time() < began + plan.seconds and job.poll() is None:
         way.add_nodes(folder)
-        ranks = working_ranks(folder)
-        if now > began + (len(losses) + 0.5) * plan.loss_every and ranks:
-            process = chooser.choice(ranks)
-            way.lose(process, folder)
-            (folder / "lost").touch()
-            os.kill(process, signal.SIGKILL)
-            losses.append(time.time())
-        time.sleep(0.05)
-    return Measured(read_steps(folder), losses, began, began + plan.seconds)
+        steps = read_steps(folder)
+        if has_recovered(steps, killed):
+            return Measured(steps, killed, began, steps[-1].time)
+        time.sleep(0.1)
+    return Measured(read_steps(folder), killed, began, began + plan.seconds)
+
+
+def has_recovered(steps: Sequence[Step], killed: float) -> bool:
+    """Return whether all ranks train again, and have repeated every step that was lost."""
+    complete = [step for step in steps if step.time > killed and step.size == RANKS]
+    newest = max(step.number for step in steps)
+    return len(complete) >= RECOVERED_STEPS and complete[-1].number == newest
 
 
 def working_ranks(folder: Path) -> list[int]:
@@ -247,21 +251,10 @@ def _end(job: "subprocess.Popen[bytes]", folder: Path) -> None:
 # --- results -------------------------------------------------------------------------------
 
 
-def useful_share(found: Measured, plan: FailureSchedule, waits_for_nodes: bool) -> float:
-    """Return the useful fraction of the available nodes' time."""
-    steps = [step for step in found.steps if found.began < step.time <= found.ended]
-    useful = sum(step.size for step in steps) * undisturbed(steps)
-    absent = sum(min(plan.node_after, found.ended - loss) for loss in found.losses)
-    present = RANKS * (found.ended - found.began) - (absent if waits_for_nodes else 0)
-    return useful / present
-
-
-def useful_share_of_ranks(found: Measured) -> float:
-    """Return the useful fraction of the time of the ranks that took part in the steps."""
-    steps = [step for step in found.steps if found.began < step.time <= found.ended]
-    last = steps[-1]._replace(time=found.ended)
-    spent = sum(b.size * (b.time - a.time) for a, b in itertools.pairwise([*steps, last]))
-    return sum(step.size for step in steps[1:]) * undisturbed(steps) / spent
+def lost_seconds(found: Measured) -> float:
+    """Return the time by which the job has fallen behind an uninterrupted one."""
+    rank_steps = sum(step.size for step in found.steps[1:])  # The first step ends at `began`.
+    return found.ended - found.began - rank_steps / RANKS * undisturbed(found.steps)
 
 
 def undisturbed(steps: Sequence[Step]) -> float:
@@ -269,97 +262,64 @@ def undisturbed(steps: Sequence[Step]) -> float:
     return statistics.median(b.time - a.time for a, b in itertools.pairwise(steps))
 
 
-def delays(found: Measured) -> tuple[list[float], list[float]]:
-    """Return the extra time of the steps in which a rank failed, and in which one was admitted."""
-    usual, losses, joins = undisturbed(found.steps), list[float](), list[float]()
-    for before, step in itertools.pairwise(found.steps):
-        if any(before.time < loss <= step.time for loss in found.losses):
-            losses.append(step.time - before.time - usual)
-        elif step.size > before.size:
-            joins.append(step.time - before.time - usual)
-    return losses, joins
+def longest_pause(found: Measured) -> float:
+    """Return the longest time without progress, beyond the duration of a step."""
+    times = [found.began, *(step.time for step in found.steps), found.ended]
+    return max(b - a for a, b in itertools.pairwise(times)) - undisturbed(found.steps)
 
 
-def table(
-    found: Mapping[str, Measured], shares: Mapping[str, float], plan: FailureSchedule
-) -> Results:
+def table(found: Mapping[str, Sequence[Measured]], plan: FailureSchedule) -> Results:
     """Compare the recovery methods."""
     rows = []
-    for name, measured in found.items():
-        of_ranks = f"{useful_share_of_ranks(measured):.1%}"
-        cells = [name, str(len(measured.losses)), of_ranks, f"{shares[name]:.1%}"]
-        for extra in delays(measured):
-            worst = f"{statistics.median(extra):.2f} ({max(extra):.2f})" if extra else "-"
-            cells.append(worst)
-        rows.append([*cells, f"{undisturbed(measured.steps):.3f}"])
-    title = (
-        f"{RANKS} ranks for {plan.seconds:.0f} s, one is killed every {plan.loss_every:g} s, "
-        f"and replaced from {plan.node_after:g} s later on"
-    )
-    columns = (
-        *("", "losses", "useful time of ranks", "of nodes"),
-        *("s/failure (max)", "s/new rank", "s/step"),
-    )
-    return Results(title, columns, rows)
-
-
-def draw(found: Mapping[str, Measured], path: str) -> None:
-    """Plot the progress over time."""
-    from matplotlib.backends.backend_agg import FigureCanvasAgg
-    from matplotlib.figure import Figure
-
-    figure = Figure(figsize=(9, 4.2), dpi=120, layout="constrained")
-    FigureCanvasAgg(figure)
-    axes = figure.subplots()
-    for name, measured in found.items():
-        steps = [step for step in measured.steps if step.time > measured.began]
-        done, times = 0.0, list[tuple[float, float]]()
-        for step in steps:
-            done += step.size * undisturbed(steps)
-            times.append((step.time - measured.began, done))
-        axes.plot(*zip(*times, strict=True), lw=1.5, label=name)
-    seconds = max(measured.ended - measured.began for measured in found.values())
-    axes.plot([0, seconds], [0, RANKS * seconds], color="0.7", lw=0.8, label="without failures")
-    axes.set_xlabel("seconds")
-    axes.set_ylabel("useful seconds of all ranks")
-    axes.legend(frameon=False)
-    axes.spines[["top", "right"]].set_visible(False)
-    figure.savefig(path)
+    for name, jobs in found.items():
+        recovered = sum(has_recovered(job.steps, job.killed) for job in jobs)
+        row = [name, f"{recovered} of {len(jobs)}"]
+        pauses = [longest_pause(job) for job in jobs]
+        lost = [lost_seconds(job) for job in jobs]
+        for values in (pauses, lost):
+            row.append(f"{statistics.median(values):.2f} ({min(values):.2f}-{max(values):.2f})")
+        row.append(f"{1 - statistics.median(lost) / plan.seconds:.0%}")
+        row.append(f"{statistics.median(undisturbed(job.steps) for job in jobs):.3f}")
+        rows.append(row)
+    title = f"one of {RANKS} ranks is killed, new node after {plan.node_after:g} s: median (range)"
+    throughput = f"throughput over {plan.seconds:g} s"
+    return Results(title, ("", "recovered", "pause, s", "work lost, s", throughput, "s/step"), rows)
 
 
 @click.command()
-@click.option("--seconds", default=300.0, show_default=True, help="How long each job is observed.")
-@click.option("--loss-every", default=30.0, show_default=True, help="Seconds between two failures.")
-@click.option("--node-after", default=20.0, show_default=True, help="Seconds until a new node.")
+@click.option("--rounds", default=5, show_default=True, help="Failures for each method.")
+@click.option("--seconds", default=30.0, show_default=True, help="The longest observation.")
+@click.option("--node-after", default=0.0, show_default=True, help="Seconds until a new node.")
 @click.option("--step", default=0.1, show_default=True, help="Seconds per step.")
 @click.option("--seed", default=1, show_default=True, help="Chooses the ranks that are killed.")
-@click.option("--picture", help="The file for the plot.")
-@click.option("--only", help="Run only the methods whose names contain this.")
+@click.option("--comm", multiple=True, default=["tcp", "torch"], help="An elastic job's transport.")
+@click.option("--only", default="", help="Run only the methods whose names contain this.")
 def main(
+    rounds: int,
     seconds: float,
-    loss_every: float,
     node_after: float,
     step: float,
     seed: int,
-    picture: str | None,
-    only: str | None,
+    comm: Sequence[str],
+    only: str,
 ) -> None:
     """Compare elastic jobs with restarts, and with Horovod."""
-    plan = FailureSchedule(seconds, loss_every, node_after, step)
-    ways: list[Way] = [Elastic("tcp"), Elastic("torch"), Restart()]
+    plan = FailureSchedule(seconds, node_after, step)
     if reason := why_not_horovod():
         click.echo(f"without {Horovod.name}: {reason}")
-    else:
-        ways.append(Horovod(node_after))
-    found, shares = dict[str, Measured](), dict[str, float]()
-    for way in ways:
-        if only is None or only in way.name:
-            found[way.name] = run(way, plan, seed)
-            shares[way.name] = useful_share(found[way.name], plan, way.waits_for_nodes)
-            click.echo(f"{way.name}: {shares[way.name]:.1%} of the nodes' time was useful")
-    show(table(found, shares, plan))
-    if picture:
-        draw(found, picture)
+    found: dict[str, list[Measured]] = {}
+    for number in range(rounds):
+        ways: list[Way] = [*map(Elastic, comm), Restart()]
+        if not reason:
+            ways.append(Horovod(node_after))
+        for way in ways:
+            if only in way.name:
+                job = run(way, plan, seed + number)
+                found.setdefault(way.name, []).append(job)
+                click.echo(
+                    f"{way.name}: paused {longest_pause(job):.2f} s, lost {lost_seconds(job):.2f} s"
+                )
+        show(table(found, plan))
 
 
 if __name__ == "__main__":

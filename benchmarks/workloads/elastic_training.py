@@ -14,6 +14,8 @@ import click
 
 #: The number of parameters, which is small because all ranks share the CPUs.
 WIDTH = 256
+#: The state is so small that frequent saves cost nothing, which is the best case for a restart.
+SAVE_SECONDS = 1.0
 
 
 class Steps:
@@ -46,7 +48,7 @@ class Steps:
         self._record.write(f"{time.time():.4f} {number} {size}\n")
 
 
-def train(steps: Steps, folder: Path, losses: float) -> None:
+def train(steps: Steps, folder: Path) -> None:
     """Train with a Checkpointer, whether ranks are replaced or the job restarts."""
     import hpc_dl.torch as hvd
     from hpc_dl.checkpoint import Checkpointer
@@ -54,7 +56,7 @@ def train(steps: Steps, folder: Path, losses: float) -> None:
     hvd.init()
     steps.optimizer = hvd.DistributedOptimizer(steps.optimizer, steps.model.named_parameters())
     hvd.broadcast_parameters(steps.model.state_dict())
-    with Checkpointer(folder / "checkpoints", node_failure_seconds=losses) as checkpoint:
+    with Checkpointer(folder / "checkpoints", every_seconds=SAVE_SECONDS) as checkpoint:
         checkpoint.track(model=steps.model, optimizer=steps.optimizer)
         number = checkpoint.restore() or 0
         while True:
@@ -64,7 +66,7 @@ def train(steps: Steps, folder: Path, losses: float) -> None:
             checkpoint.step(number)
 
 
-def train_with_horovod(steps: Steps, folder: Path, losses: float) -> None:
+def train_with_horovod(steps: Steps, folder: Path) -> None:
     """Train as Horovod's documentation shows, with a commit after each step."""
     import horovod.torch as hvd
 
@@ -82,7 +84,7 @@ def train_with_horovod(steps: Steps, folder: Path, losses: float) -> None:
     loop(hvd.elastic.TorchState(steps.model, steps.optimizer, number=0))
 
 
-LOOPS: dict[str, Callable[[Steps, Path, float], None]] = {
+LOOPS: dict[str, Callable[[Steps, Path], None]] = {
     "hpc_dl": train,
     "horovod": train_with_horovod,
 }
@@ -92,14 +94,13 @@ LOOPS: dict[str, Callable[[Steps, Path, float], None]] = {
 @click.argument("loop", type=click.Choice(list(LOOPS)))
 @click.argument("folder", type=click.Path(path_type=Path))
 @click.option("--step", default=0.1, help="Seconds per step.")
-@click.option("--losses", default=3600.0, help="Mean seconds between two failures.")
 @click.option("--node-after", default=0.0, help="Seconds from a failure until a node is available.")
-def main(loop: str, folder: Path, step: float, losses: float, node_after: float) -> None:
+def main(loop: str, folder: Path, step: float, node_after: float) -> None:
     """Train until the process is killed."""
     if int(os.environ.get("HPC_DL_RANK", 0)) >= int(os.environ.get("HPC_DL_EXPECTED_SIZE", 1)):
         ready = (folder / "lost").stat().st_mtime + node_after
         time.sleep(max(0.0, ready - time.time()))
-    LOOPS[loop](Steps(folder, step), folder, losses)
+    LOOPS[loop](Steps(folder, step), folder)
 
 
 if __name__ == "__main__":

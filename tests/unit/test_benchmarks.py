@@ -159,18 +159,20 @@ def test_a_document_gets_the_same_table(load: Any) -> None:
     ]
 
 
-def test_useful_time_is_that_of_steps_that_count(load: Any) -> None:
-    """One of 4 ranks is lost in a step that takes 1 s longer, and is not replaced."""
+def test_lost_work_includes_the_time_of_the_absent_rank(load: Any) -> None:
+    """One of 3 ranks is lost in a step that takes 1 s longer, and is absent for 6 steps."""
     bench = load("elastic")
-    steps = [bench.Step(float(number), number, 4) for number in range(1, 5)]
-    steps += [bench.Step(float(number + 1), number, 3) for number in range(5, 10)]
-    found = bench.Measured(steps, losses=[4.5], began=0.0, ended=10.0)
-    plan = bench.FailureSchedule(10.0, 30.0, node_after=20.0, step=1.0)
-    assert bench.useful_share(found, plan, waits_for_nodes=True) == (4 * 4 + 5 * 3) / (40 - 5.5)
-    assert bench.delays(found) == ([1.0], [])
-    (row,) = bench.table({"this": found}, {"this": 0.5}, plan).rows
-    of_ranks = (3 * 4 + 5 * 3) / (3 * 4 + 6 * 3)
-    assert row == ["this", "1", f"{of_ranks:.1%}", "50.0%", "1.00 (1.00)", "-", "1.000"]
+    steps = [bench.Step(number, number, 3) for number in range(5)]
+    steps += [bench.Step(number + 1, number, 2) for number in range(5, 11)]
+    steps += [bench.Step(number + 1, number, 3) for number in range(11, 14)]
+    found = {
+        "replaced": [bench.Measured(steps, killed=4.5, began=0.0, ended=14.0)],
+        "stalled": [bench.Measured(steps[:5], killed=4.5, began=0.0, ended=30.0)],
+    }
+    assert bench.table(found, bench.FailureSchedule(30.0, node_after=0.0, step=1.0)).rows == [
+        ["replaced", "1 of 1", "1.00 (1.00-1.00)", "3.00 (3.00-3.00)", "90%", "1.000"],
+        ["stalled", "0 of 1", "25.00 (25.00-25.00)", "26.00 (26.00-26.00)", "13%", "1.000"],
+    ]
 
 
 def test_the_parameter_server_benchmark_runs(tmp_path: Path) -> None:
