@@ -14,7 +14,7 @@ from hpc_dl.comm.protocol import Array, Op
 from hpc_dl.core.arrays import is_device_tensor, torch_view
 
 #: Horovod's ops have the same names as ours, capitalized.
-OPS = {op: getattr(hvd, op.capitalize()) for op in Op}
+_OPS = {op: getattr(hvd, op.capitalize()) for op in Op}
 #: Seconds between the polls of a background thread.
 _POLL_SECONDS = 2e-4
 #: The library has this C++ type only if Horovod creates the operation, even after `strip`.
@@ -27,6 +27,7 @@ class TorchBinding:
     """Wraps the functions of ``horovod.torch``. They also take and return device tensors."""
 
     hvd = hvd
+    ops = _OPS
 
     def allreduce(self, x: Any, op: Op, scale: float, name: str, group: Any) -> None:
         tensor = _tensor(x)
@@ -35,7 +36,7 @@ class TorchBinding:
             factors = {"prescale_factor": scale}
         else:
             factors = {"postscale_factor": scale}
-        _wait(hvd.allreduce_async_(tensor, name=name, op=OPS[op], process_set=group, **factors))
+        _wait(hvd.allreduce_async_(tensor, name=name, op=_OPS[op], process_set=group, **factors))
 
     def broadcast(self, x: Any, root: int, name: str, group: Any) -> None:
         _wait(hvd.broadcast_async_(_tensor(x), root, name=name, process_set=group))

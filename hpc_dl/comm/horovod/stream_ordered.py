@@ -15,12 +15,10 @@ from enum import IntEnum
 
 import numpy as np
 import torch
-from horovod.common.exceptions import HorovodInternalError
 from torch import Tensor
 
 from hpc_dl.comm.horovod.base import OverHorovod
-from hpc_dl.comm.horovod.devices import HorovodCollectives
-from hpc_dl.comm.horovod.on_torch import OPS
+from hpc_dl.comm.horovod.collectives import HorovodCollectives
 from hpc_dl.comm.protocol import Array, Op
 
 
@@ -101,14 +99,14 @@ class StreamOrderedCollectives(HorovodCollectives):
         if x.itemsize == 2 and scale != 1.0:  # The sum of many ranks would overflow.
             x.detach().mul_(scale)
             scale = 1.0
-        return self._start(_Request.ALLREDUCE, name, x, x, OPS[op], postscale=scale)
+        return self._start(_Request.ALLREDUCE, name, x, x, self._binding.ops[op], postscale=scale)
 
     def _scatter_sum(self, out: Tensor, x: Tensor) -> None:
         shard = out
         if out.dtype is not x.dtype:
             shard = x.new_empty(out.shape)
         name = f"scatter.{x.numel()}"
-        self._finish(self._start(_Request.REDUCESCATTER, name, shard, x, OPS[Op.SUM]))
+        self._finish(self._start(_Request.REDUCESCATTER, name, shard, x, self._comm.hvd.Sum))
         if shard is not out:
             out.detach().copy_(shard)
 
@@ -160,6 +158,6 @@ class StreamOrderedCollectives(HorovodCollectives):
 
     def _check(self, message: bytes | None) -> None:
         if message is not None:
-            error = HorovodInternalError(message.decode())
+            error = self._comm.hvd.mpi_ops.HorovodInternalError(message.decode())
             self._comm.raise_if_mismatch(error)
             raise error

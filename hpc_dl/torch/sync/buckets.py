@@ -37,7 +37,13 @@ from hpc_dl.sync.reducer import BUCKET_BYTES, DEVICE_BUCKET_BYTES
 from hpc_dl.sync.step_end import StepEnd
 from hpc_dl.sync.traffic import sum_traffic
 from hpc_dl.torch.memory import to_dense
-from hpc_dl.torch.parameters import NamedParameters, as_one_bit, check_devices, from_rank_0
+from hpc_dl.torch.parameters import (
+    NamedParameters,
+    as_one_bit,
+    check_devices,
+    check_grad_dtype,
+    from_rank_0,
+)
 from hpc_dl.torch.patches import follow_loss_scale
 from hpc_dl.torch.sync.reduction import GradientReduction, Gradients, UnfusedReduction
 from hpc_dl.world import CallSignature, Group
@@ -207,10 +213,9 @@ class GradientBuckets:
         is_repeated = self._is_repeated
         again = call._replace(repeated=True)
 
-        def agree() -> object:
-            if is_repeated():
-                return compression.agree(again)
-            return compression.agree(call)
+        def agree() -> None:
+            signature = again if is_repeated() else call
+            compression.agree(signature)
 
         accelerator = None
         make_buffers = None
@@ -570,7 +575,11 @@ class BucketReduction(GradientReduction):
                 if shared is None or (is_sparse and not self._options.sparse_as_dense):
                     self._copied.append((p, slot))
                 else:
-                    p.grad = shared
+                    try:
+                        p.grad = shared
+                    except RuntimeError:
+                        check_grad_dtype(self._names[p], p)
+                        raise
             filled.append(slot)
         for dtype in views:
             torch._foreach_copy_(views[dtype], grads[dtype])

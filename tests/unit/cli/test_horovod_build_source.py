@@ -38,8 +38,8 @@ def test_every_patch_fits_and_has_a_reason(archive: Path, tmp_path: Path) -> Non
     before = {path: path.read_bytes() for path in source.rglob("*") if path.is_file()}
     apply_patches(source)
     after = {path: path.read_bytes() for path in source.rglob("*") if path.is_file()}
-    assert before.keys() <= after.keys()
-    changed = {str(p.relative_to(source)) for p in after if before.get(p) != after[p]}
+    assert before.keys() == after.keys()
+    changed = {str(p.relative_to(source)) for p in before if before[p] != after[p]}
     named = {
         line.removeprefix(b"+++ b/").decode()
         for patch in patches()

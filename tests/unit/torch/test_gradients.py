@@ -787,7 +787,7 @@ def step_with_grad_dtype(dtype: torch.dtype | None, **options: Any) -> None:
     assert on_ranks(main) == [[0.5, 0.5]] * 2
 
 
-@pytest.mark.parametrize("shard", ["optimizer", "gradients"])
+@pytest.mark.parametrize("shard", [None, "optimizer", "gradients"])
 def test_another_grad_dtype_is_explained(shard):
     step_with_grad_dtype(None, shard=shard)
     with pytest.raises(UnsupportedError, match=r"'w' has grad_dtype=torch\.float32.*autocast"):
