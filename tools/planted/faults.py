@@ -224,8 +224,8 @@ FAULTS = (
     Fault(
         "halves scaled too late",
         "hpc_dl/comm/horovod/on_torch.py",
-        "before, after = (scale, 1.0) if tensor.dtype.itemsize == 2 else (1.0, scale)",
-        "before, after = 1.0, scale",
+        "if tensor.dtype.itemsize == 2:",
+        "if False:",
         "parallel/test_torch_conformance.py",
     ),
     Fault(

@@ -18,6 +18,8 @@ from hpc_dl.core.stopping.shutdown import at_clean_exit
 #: Horovod's modules that were initialized on an MPI which this package may call too. If the script
 #: initializes Horovod first, Horovod finalizes MPI on all ranks as soon as one of them exits.
 _shares_mpi: set[Any] = set()
+#: The frameworks for which `make_horovod` has been called.
+_started: set[str] = set()
 
 
 def make_horovod(framework: str) -> OverHorovod | None:
@@ -29,8 +31,8 @@ def make_horovod(framework: str) -> OverHorovod | None:
     # Horovod's thread and an agreement both spin in MPI, and may have only one core between them.
     os.environ.setdefault("OMPI_MCA_mpi_yield_when_idle", "1")
     import_horovod(framework)
-    was_imported = framework not in own_horovod_imports
-    own_horovod_imports.add(framework)  # A second init() does not warn again.
+    was_imported = framework not in own_horovod_imports and framework not in _started
+    _started.add(framework)  # A second init() does not warn again.
     binding: Binding
     if framework == "torch":
         from hpc_dl.comm.horovod.on_torch import TorchBinding

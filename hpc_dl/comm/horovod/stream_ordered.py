@@ -88,9 +88,10 @@ class StreamOrderedCollectives(HorovodCollectives):
 
     def wait_for_buckets(self) -> None:
         """Make the streams in which buckets were started wait for them."""
-        while self._buckets:
-            _, (ticket, _tensor) = self._buckets.popitem()
-            self._finish(ticket)
+        errors = [self._wait(ticket) for ticket, _ in self._buckets.values()]
+        self._buckets.clear()
+        for error in errors:
+            self._check(error)
 
     def _reduce_flat(self, x: Tensor, op: Op, scale: float) -> None:
         self._finish(self._start_allreduce(f"allreduce.{x.numel()}", x, op, scale))
