@@ -100,6 +100,12 @@ def import_torch_before_tensorflow() -> None:
             importlib.import_module("torch")
 
 
+def import_torch_before_keras() -> None:
+    """Call ``import_torch_before_tensorflow``, unless another backend is selected for Keras."""
+    if os.environ.get("KERAS_BACKEND", "tensorflow") == "tensorflow":
+        import_torch_before_tensorflow()
+
+
 def warn_of_clashing_libraries() -> None:
     """Warn if torch may call TensorFlow's CUDA and NCCL. Both frameworks must be imported."""
     of_tensorflow = cuda_major("tensorflow")

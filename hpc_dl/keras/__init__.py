@@ -8,7 +8,6 @@ model.fit(..., callbacks=[hvd.callbacks.BroadcastGlobalVariablesCallback(0)])
 """
 
 import functools
-import os
 from typing import TYPE_CHECKING, Any
 
 from hpc_dl.comm import cuda_builds as _cuda_builds
@@ -17,8 +16,7 @@ from hpc_dl.core.keras_api import default_keras
 from hpc_dl.errors import MissingComponentError
 
 try:
-    if os.environ.get("KERAS_BACKEND", "tensorflow") == "tensorflow":
-        _cuda_builds.import_torch_before_tensorflow()
+    _cuda_builds.import_torch_before_keras()
     import keras as _keras  # noqa: F401
 except ModuleNotFoundError as error:
     raise MissingComponentError(

@@ -14,6 +14,7 @@ import click
 from hpc_dl.checkpoint.divergence.detection import ACTIONS
 from hpc_dl.checkpoint.node_local.redundancy import parse_scheme
 from hpc_dl.comm.abort import end_job
+from hpc_dl.comm.cuda_builds import import_torch_before_keras
 from hpc_dl.compress import policy_of
 from hpc_dl.core.launcher_env import RUN_DIR, find_launcher, was_started_before
 from hpc_dl.data.sampling.batch_split import parse_balance
@@ -464,6 +465,8 @@ def adapter(framework: str) -> ModuleType:
     # Otherwise, TensorFlow logs its build options on every rank.
     os.environ.setdefault("TF_CPP_MIN_LOG_LEVEL", "1")
     needed, extra = FRAMEWORKS[framework]
+    if framework == "keras":
+        import_torch_before_keras()
     try:
         importlib.import_module(needed)
     except ImportError as error:

@@ -38,7 +38,10 @@ def main():
     x = np.random.default_rng(0).normal(size=(4 * hvd.size(), 64)).astype("float32")
     callbacks = [hvd.callbacks.BroadcastGlobalVariablesCallback(0)]
     if len(sys.argv) > 1:
-        callbacks += [hvd.callbacks.CheckpointCallback(sys.argv[1]), KillOnce()]
+        callbacks += [
+            hvd.callbacks.CheckpointCallback(sys.argv[1], every_steps=1, async_save=False),
+            KillOnce(),
+        ]
     optimizer = hvd.DistributedOptimizer(keras.optimizers.SGD(0.1, momentum=0.9))
     weights = train(x[hvd.rank() :: hvd.size()], optimizer, callbacks)
     gathered = hvd.allgather(weights[None])
