@@ -392,12 +392,15 @@ def _gradient_rows(
 ) -> list[Any]:
     """Average the gradients of gathered tensors over the ranks, and return this rank's rows."""
 
+    def rows_by_rank(own: Sequence[Any]) -> Array:
+        parts = shared.allgather_parts_start(np.array([own]), None, process_set).wait()
+        return np.array([part.sum(0) for part in parts])  # The part of a joined rank is empty.
+
     def average(*arrays: Array) -> list[Array]:
         own, gradients = arrays[: len(inputs)], arrays[len(inputs) :]
         results = []
         for rows, gradient in zip(own, gradients, strict=True):
-            count = np.array([int(rows)])
-            counts = shared.allgather_start(count, None, process_set).wait()
+            counts = rows_by_rank([int(rows)])
             whole = _copy(gradient)
             shared.allreduce_now(whole, Op.AVERAGE, 1.0, None, process_set)
             if counts.sum() != len(whole):
@@ -407,8 +410,7 @@ def _gradient_rows(
         return results
 
     def first_rows(*own: Array) -> list[Array]:
-        counts = shared.allgather_start(np.array([own]), None, process_set).wait()
-        return list(counts[: process_set.rank()].sum(0))
+        return list(rows_by_rank(own)[: process_set.rank()].sum(0))
 
     rows = [tf.shape(t, out_type=tf.int64)[0] for t in inputs]
     whole = [tf.cast(g, t.dtype) for g, t in zip(upstream, inputs, strict=True)]

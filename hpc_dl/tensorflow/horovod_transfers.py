@@ -1,7 +1,8 @@
 """All-gather, all-to-all and broadcast GPU tensors with Horovod's own TensorFlow operations.
 
 The ranks first agree on the host, which sees only the shapes. Ranks that have called ``join`` take
-part on the host, so the others send their tensors that way for as long as there are any.
+part on the host, so the others send their tensors that way for as long as there are any. The same
+goes for tensors that all ranks have on the host, and for those that are too long for Horovod.
 """
 
 import functools
@@ -13,8 +14,8 @@ import numpy as np
 import tensorflow as tf
 
 from hpc_dl.comm.horovod.base import MAX_COUNT
-from hpc_dl.comm.protocol import Array
-from hpc_dl.errors import HpcDlError, OptionError, UnsupportedError
+from hpc_dl.comm.protocol import Array, Op
+from hpc_dl.errors import HpcDlError, OptionError
 from hpc_dl.tensorflow import host
 from hpc_dl.tensorflow.devices import device, has_gpu
 from hpc_dl.tensorflow.sessions import is_session_graph
@@ -56,7 +57,7 @@ class Transfer(NamedTuple):
         host.check_context()
 
         def send() -> list[tf.Tensor]:
-            if self._uses_host(call):
+            if self._uses_host(call, x.shape.num_elements() * x.dtype.size, counts, x.device):
                 return self._through_host(x, rows)
             return self._eager_function(x.dtype)(x, rows)
 
@@ -71,10 +72,13 @@ class Transfer(NamedTuple):
         self, x: tf.Tensor, name: str | None, splits: Sequence[tf.Tensor]
     ) -> list[tf.Tensor]:
         dtype = x.dtype
+        placement = x.device
 
         def agree(shape: Array, *wanted: Array) -> list[Array]:
             call, rows = self._describe(shape.tolist(), dtype, name, *wanted)
-            return [self.group.run(call, lambda: self._uses_host(call)), shape.copy(), rows]
+            nbytes = math.prod(shape.tolist()) * dtype.size
+            uses_host = self.group.run(call, lambda: self._uses_host(call, nbytes, rows, placement))
+            return [uses_host, shape.copy(), rows]
 
         # Computing the tensor may still fail, as at the end of the data.
         with tf.control_dependencies([x]):
@@ -83,7 +87,7 @@ class Transfer(NamedTuple):
             uses_host, shape, rows = host.call(agree, given, types, [[], [None], [None]])
         # TensorFlow takes Horovod's operations for pure functions. With a shape from the host, it
         # cannot run one on a constant while it optimizes the graph.
-        with tf.device(device()):
+        with tf.device(placement or device()):
             sent = tf.reshape(tf.stop_gradient(x), shape)
         output, *counts = tf.cond(
             uses_host,
@@ -113,11 +117,6 @@ class Transfer(NamedTuple):
         rows = np.empty(0)
         if self.kind == "alltoall":
             rows = _splits(np.empty((shape[0], 0)), splits, self.group.comm.size)
-            if math.prod(shape) > MAX_COUNT:
-                raise UnsupportedError(
-                    f"alltoall of shape {tuple(shape)}: Horovod sends at most {MAX_COUNT} "
-                    "elements. Divide the tensor among several calls"
-                )
         common = tuple(shape) if self.kind == "broadcast" else (None, *shape[1:])
         label = self.group.name(self.kind, name)
         # With the op in the signature, a rank without a GPU causes a mismatch instead of a hang.
@@ -125,10 +124,22 @@ class Transfer(NamedTuple):
         call = CallSignature(self.kind, label, common, dtype.name, op, root=self.root)
         return call, rows.astype(np.int32)
 
-    def _uses_host(self, call: CallSignature) -> bool:
+    def _uses_host(self, call: CallSignature, nbytes: int, rows: Array, placement: str) -> bool:
         """Return whether an agreed call is left to the host, which also reports an invalid root."""
+        comm = self.group.comm
         have_joined = self.group.first_present is not None
-        return have_joined or 0 in call.shape or not 0 <= self.root < self.group.comm.size
+        if have_joined or 0 in call.shape or not 0 <= self.root < comm.size:
+            return True
+        # Horovod counts the bytes that a rank sends and receives in 32 bits.
+        received = np.zeros(1, np.int64)
+        if self.kind == "allgather":
+            received += nbytes
+        elif self.kind == "alltoall":
+            received = rows.astype(np.int64) * (nbytes // max(1, int(rows.sum())))
+        totals = np.concatenate([["CPU" not in placement, nbytes > MAX_COUNT], received])
+        comm.allreduce(totals, Op.SUM)
+        on_gpus, too_long = totals[:2]
+        return bool(too_long or not on_gpus or totals[2:].max() > MAX_COUNT)
 
     def _through_host(self, x: tf.Tensor, rows: tf.Tensor) -> list[tf.Tensor]:
         comm = self.group.comm

@@ -146,6 +146,25 @@ def test_host_tensors(mode, scope):
     assert np.concatenate(move(batch)).tolist() == [1, 1, 0, 1, 0.5, 0.5, 0.5]
 
 
+@pytest.mark.parametrize("collective", [hvd.allgather, lambda x: hvd.alltoall(x, [2, 0])[0]])
+def test_more_bytes_than_horovod_can_count_use_the_host(mode, collective, comm, monkeypatch):
+    monkeypatch.setattr("hpc_dl.tensorflow.horovod_transfers.MAX_COUNT", 3 * 4 * WIDTH)
+    with copies_to_host(comm != "torch"):
+        result = mode(collective)(rows([1, 2]))
+    assert hvd.rank() or column(result) == [1, 2, 1, 2]
+
+
+def test_horovod_leaves_host_tensors_on_the_host(mode, comm):
+    @mode
+    def gather():
+        with tf.device("CPU:0"):
+            return hvd.allgather(rows([hvd.rank()]))
+
+    before = count("ncclAllGather")
+    assert column(gather()) == [0, 1]
+    assert comm == "torch" or count("ncclAllGather") == before
+
+
 def test_a_rank_that_has_joined_sends_no_rows(mode):
     step = mode(lambda x: [hvd.allgather(x), hvd.alltoall(x), hvd.allreduce(x, op=hvd.Sum)])
     results = [step(rows([1, 2])) for _ in range(1 + hvd.rank())]

@@ -559,6 +559,20 @@ def test_barrier_and_join_return(mode):
     assert int(mode(hvd.join)()) in ranks()
 
 
+def test_the_gradient_of_an_allgather_skips_a_joined_rank(mode):
+    @mode
+    def gradient(x):
+        with tf.GradientTape() as tape:
+            tape.watch(x)
+            loss = tf.nn.l2_loss(hvd.allgather(x))
+        return tape.gradient(loss, x)
+
+    found = gradient(mine()) if hvd.rank() else None
+    hvd.join()
+    if hvd.rank():
+        np.testing.assert_allclose(found, mine() * (1 - 1 / hvd.size()), rtol=1e-6)
+
+
 def test_a_process_set():
     if hvd.size() == 1:
         pytest.skip("one rank has no smaller set of ranks")
