@@ -137,3 +137,7 @@ bench-staging: .venv/stamp-all  ## start-up and epoch times on Slurm, with and w
 
 bench-muon: .venv/stamp-all  ## the step of Muon on a mesh, against that of torch on the same DTensors
 	$(HPC_DL) launch -n 2 benchmarks/muon.py
+
+bench-horovod-nccl: mock-horovod mock-tensorflow-horovod  ## PyTorch and TensorFlow over Horovod's NCCL on mock GPUs; UNPATCHED=DIR adds another build
+	$(ON_MOCK_GPUS) benchmarks/horovod_nccl.py $(if $(UNPATCHED),--unpatched "$(UNPATCHED)")
+	$(TENSORFLOW_MOCK)/run.sh $(CUDA_PYTHON) benchmarks/tensorflow_gpu.py

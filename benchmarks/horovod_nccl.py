@@ -141,7 +141,7 @@ def run_job(variant: Variant) -> dict[str, float]:
 def main() -> None:
     """Print the median and the range of each variant's jobs."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--unpatched", type=Path, help="directory of another Horovod to measure")
     parser.add_argument("--library", help=argparse.SUPPRESS)
     parser.add_argument("--cores", type=int, nargs="+", help=argparse.SUPPRESS)
