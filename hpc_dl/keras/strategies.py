@@ -169,12 +169,11 @@ def _dense(gradients: Sequence[Any]) -> Gradients:
 
 
 def _arrays(gradients: Sequence[Any]) -> list[Array | None]:
-    return [
-        g
-        if g is None or isinstance(g, np.ndarray | np.generic)
-        else backend.to_numpy(backend.dense(g))
-        for g in gradients
-    ]
+    arrays: list[Any] = list(gradients)
+    for index, gradient in enumerate(gradients):
+        if gradient is not None and not isinstance(gradient, np.ndarray | np.generic):
+            arrays[index] = backend.to_numpy(backend.dense(gradient))
+    return arrays
 
 
 def _check(optimizer: Any, strategy: Strategy, compression: Any) -> None:
