@@ -3,7 +3,8 @@
     make mock-tensorflow-horovod
     tests/support/mock_gpus/tensorflow_gpu/run.sh .venv-cuda/bin/python benchmarks/tensorflow_gpu.py
 
-It launches one job for each communicator. Nothing is timed.
+It launches one job for each communicator. Nothing is timed, but the overlap needs an idle machine:
+the mock sums on the CPU, and Horovod fuses the all-reduces that have queued up meanwhile.
 """
 
 import ctypes
@@ -62,6 +63,8 @@ def early_allreduces(library):
     """Return how many layers start their all-reduce before backward ends; a median of 5 steps."""
     import tensorflow as tf
 
+    from hpc_dl.tensorflow import barrier
+
     hvd = importlib.import_module(f"{library}.tensorflow")
     # The replica guard copies the weights in the first steps.
     options = {"guard": False} if library == "hpc_dl" else {}
@@ -78,6 +81,7 @@ def early_allreduces(library):
     # Each matrix product occupies the GPU, so that the host runs ahead as with a large model.
     with mock.patch.dict(os.environ, MOCK_TF_MATMUL_MS="250"):
         for _ in range(5):
+            barrier()
             first = count("products") + 1
             step(tf.ones([1, WIDTH]))
             products = range(first, count("products"))

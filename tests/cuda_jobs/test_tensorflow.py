@@ -73,7 +73,9 @@ def test_two_slurm_nodes(tmp_path, monkeypatch, carrier):
     with slurm(monkeypatch) as cluster:
         srun = ["srun", "--mpi=pmix", "--nodes=2", "--ntasks-per-node=1", "--gpus-per-node=1"]
         command = [*srun, sys.executable, "-m", "hpc_dl.launch.worker", TRAINING]
-        done = cluster.run(command, folder=tmp_path, HPC_DL_COMM=os.environ.get("HPC_DL_COMM", ""))
+        comm = os.environ.get("HPC_DL_COMM", "")
+        # A node's only rank keeps all GPUs that it sees, and this cluster hides none.
+        done = cluster.run(command, folder=tmp_path, HPC_DL_COMM=comm, MOCK_GPU_COUNT="1")
     output = done.stdout + done.stderr
     assert done.returncode == 0, output
     assert f"using {carrier} on 2" in output

@@ -6,6 +6,7 @@ With a directory as its argument, it saves there, and rank 1 is killed once afte
 import os
 import signal
 import sys
+from pathlib import Path
 
 import hpc_dl.keras as hvd  # First, so that it chooses the order of the frameworks' imports.
 
@@ -15,11 +16,9 @@ import numpy as np
 
 
 class KillOnce(keras.callbacks.Callback):
-    has_seen_the_start = False
-
     def on_epoch_begin(self, epoch, logs=None):
-        self.has_seen_the_start |= epoch == 0
-        if epoch == 2 and self.has_seen_the_start and hvd.rank() == 1:
+        if epoch == 2 and hvd.rank() == 1 and not Path("killed").exists():
+            Path("killed").touch()
             os.kill(os.getpid(), signal.SIGKILL)
 
 
