@@ -143,6 +143,14 @@ def test_horovod_carries_the_gradients(device, monkeypatch):
     monkeypatch.setattr(
         horovod, "allreduce_async_", lambda x, **how: sent.append(x.numel()) or start(x, **how)
     )
+    if device.type != "cpu" and current().comm.is_stream_ordered:  # It bypasses the Python API.
+        devices = current().comm._devices
+        in_stream = devices._start_allreduce
+        monkeypatch.setattr(
+            devices,
+            "_start_allreduce",
+            lambda name, x, *how: sent.append(x.numel()) or in_stream(name, x, *how),
+        )
     training.take(1)
     assert sum(sent) == pytest.approx(sum(p.numel() for p in training.net), rel=0.01)
 
