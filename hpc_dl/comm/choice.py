@@ -1,10 +1,12 @@
 """Select the default communicator from the launcher and the installed libraries."""
 
+import ctypes
 import functools
 import importlib.util
 import os
 import re
 import sys
+from contextlib import suppress
 from importlib.machinery import PathFinder
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -236,6 +238,26 @@ def has_gpu(framework: str | None) -> bool:
     if framework == "tensorflow" and tf is not None:
         return bool(tf.config.list_physical_devices("GPU"))
     return False
+
+
+#: Values of CUDA_VISIBLE_DEVICES that hide all GPUs on purpose. The last one is Slurm's.
+_NO_GPUS = ("", "-1", "NoDevFiles")
+
+
+def count_node_gpus() -> int:
+    """Return the number of NVIDIA GPUs on this node, or 0 if the job hides them all.
+
+    NVML does not initialize CUDA, so the script may still fork.
+    """
+    if os.environ.get("CUDA_VISIBLE_DEVICES") in _NO_GPUS:
+        return 0
+    count = ctypes.c_uint()
+    with suppress(OSError, AttributeError):
+        nvml = ctypes.CDLL("libnvidia-ml.so.1")
+        if nvml.nvmlInit_v2() == 0:
+            nvml.nvmlDeviceGetCount_v2(ctypes.byref(count))
+            nvml.nvmlShutdown()
+    return count.value
 
 
 #: torch's built-in backends, for versions before 2.6, which cannot be queried. RCCL is registered

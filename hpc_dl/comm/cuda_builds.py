@@ -4,7 +4,6 @@ TensorFlow's GPU wheels export their CUDA and NCCL functions to the whole proces
 imported later calls those instead of the ones that it was built for.
 """
 
-import ctypes
 import functools
 import importlib
 import logging
@@ -15,7 +14,7 @@ from contextlib import suppress
 from importlib.machinery import PathFinder
 from pathlib import Path
 
-from hpc_dl.comm.choice import has_gpu, installed_horovod
+from hpc_dl.comm.choice import count_node_gpus, has_gpu, installed_horovod
 from hpc_dl.core.launcher_env import COMM, find_launcher
 
 log = logging.getLogger("hpc_dl")
@@ -25,8 +24,6 @@ _BUILD_FILES = {
     "torch": ("version.py", r"^cuda\b[^=\n]*="),
     "tensorflow": ("python/platform/build_info.py", r"['\"]cuda_version['\"]\s*[:,]"),
 }
-#: Values of CUDA_VISIBLE_DEVICES that hide all GPUs on purpose. The last one is Slurm's.
-_NO_GPUS = ("", "-1", "NoDevFiles")
 
 
 def cuda_major(framework: str) -> int | None:
@@ -43,26 +40,10 @@ def cuda_major(framework: str) -> int | None:
     return int(version[1]) if version else None
 
 
-def _count_gpus() -> int:
-    """Return the number of NVIDIA GPUs on this node, or 0 if the job hides them all.
-
-    NVML does not initialize CUDA, so the script may still fork.
-    """
-    if os.environ.get("CUDA_VISIBLE_DEVICES") in _NO_GPUS:
-        return 0
-    count = ctypes.c_uint()
-    with suppress(OSError, AttributeError):
-        nvml = ctypes.CDLL("libnvidia-ml.so.1")
-        if nvml.nvmlInit_v2() == 0:
-            nvml.nvmlDeviceGetCount_v2(ctypes.byref(count))
-            nvml.nvmlShutdown()
-    return count.value
-
-
 @functools.cache
 def warn_of_unseen_gpus(framework: str) -> None:
     """Warn once, with the likely cause, if this node has GPUs and the framework sees none."""
-    if has_gpu(framework) or not (count := _count_gpus()):
+    if has_gpu(framework) or not (count := count_node_gpus()):
         return
     major = cuda_major(framework)
     if major is None:
@@ -92,7 +73,9 @@ def import_torch_before_tensorflow() -> None:
     if "tensorflow" in sys.modules or wanted not in ("", "auto", "torch"):
         return
     major = cuda_major("tensorflow")
-    if major is None or major != cuda_major("torch") or not find_launcher() or not _count_gpus():
+    if major is None or major != cuda_major("torch"):
+        return
+    if not find_launcher() or not count_node_gpus():
         return
     horovod = None if wanted == "torch" else installed_horovod()
     if horovod is None or not horovod.nccl or "tensorflow" not in horovod.frameworks:
