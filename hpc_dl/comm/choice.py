@@ -42,9 +42,7 @@ class Choice(NamedTuple):
 
 
 #: The choice in jobs that releases up to 0.4.0 gave to Horovod.
-INSTEAD_OF_HOROVOD = Choice(
-    "torch", "faster than this Horovod, which lacks the latest patches of `hpc-dl horovod build`"
-)
+INSTEAD_OF_HOROVOD = Choice("torch", f"faster than Horovod, which {COMM}=horovod selects")
 
 
 def choose(framework: str | None = None) -> Choice:
@@ -103,7 +101,7 @@ def choose(framework: str | None = None) -> Choice:
     served = framework or horovod.default_framework
     problem = horovod_problem(served)
     if not problem:
-        if on_gpus and torch_nccl_is_better(horovod, served) and gpu_backend():
+        if on_gpus and torch_nccl_is_better(served) and gpu_backend():
             return INSTEAD_OF_HOROVOD
         return Choice("horovod", reason)
     try:
@@ -115,14 +113,12 @@ def choose(framework: str | None = None) -> Choice:
         ) from None
 
 
-def torch_nccl_is_better(horovod: "HorovodBuild", framework: str) -> bool:
+def torch_nccl_is_better(framework: str) -> bool:
     """Return whether a job on GPUs should use torch's NCCL, although Horovod's would work."""
     if framework != "torch":
         return False
     # A script that calls Horovod itself may rely on this package to initialize it.
-    if "horovod.torch" in sys.modules and "torch" not in own_horovod_imports:
-        return False
-    return not horovod.is_stream_ordered
+    return "horovod.torch" not in sys.modules or "torch" in own_horovod_imports
 
 
 def _choose_without_horovod(launcher: Launcher, framework: str | None, why_mpi: str) -> Choice:
@@ -296,8 +292,6 @@ class HorovodBuild(NamedTuple):
 
     frameworks: frozenset[str]
     nccl: bool
-    is_stream_ordered: bool = False
-    """Whether PyTorch's collectives can return before the GPU has completed them."""
 
     @property
     def default_framework(self) -> str:
@@ -305,8 +299,6 @@ class HorovodBuild(NamedTuple):
         return "torch" if "torch" in self.frameworks else "tensorflow"
 
 
-#: The entry point that ``hpc-dl horovod build`` adds to an NCCL build for PyTorch.
-STREAM_ORDERED_CALL = "horovod_stream_ordered_call"
 #: Horovod's native library for each framework.
 _LIBRARIES = {"torch": "torch/mpi_lib_v2*.so", "tensorflow": "tensorflow/mpi_lib*.so"}
 
@@ -321,10 +313,9 @@ def installed_horovod() -> HorovodBuild | None:
     libraries = {
         framework: path for framework, pattern in _LIBRARIES.items() for path in home.glob(pattern)
     }
-    # Search for the symbols, because loading a library would also load its framework.
-    code = b"".join(path.read_bytes() for path in libraries.values())
-    nccl = b"ncclAllReduce" in code
-    return HorovodBuild(frozenset(libraries), nccl, STREAM_ORDERED_CALL.encode() in code)
+    # An NCCL build references this symbol. Loading the library would also load its framework.
+    nccl = any(b"ncclAllReduce" in path.read_bytes() for path in libraries.values())
+    return HorovodBuild(frozenset(libraries), nccl)
 
 
 #: The frameworks for which this package, and not the script, was the first to import Horovod.

@@ -137,7 +137,7 @@ def resolve(backend: Backend, on_gpus: bool, fault_tolerant: bool) -> Backend:
         wanted = framework or "torch"
         has_backend = has_torch and has_device_backend()
         if horovod is not None and horovod.nccl and wanted in horovod.frameworks:
-            is_passed_over = has_backend and torch_nccl_is_better(horovod, wanted)
+            is_passed_over = has_backend and torch_nccl_is_better(wanted)
             if not is_passed_over and not horovod_problem(wanted):
                 return Backend("horovod", wanted)
         if has_backend:

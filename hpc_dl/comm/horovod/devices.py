@@ -12,7 +12,6 @@ from typing import Any
 import torch
 
 from hpc_dl.comm.base import warn_once
-from hpc_dl.comm.choice import STREAM_ORDERED_CALL
 from hpc_dl.comm.horovod.base import Binding, OverHorovod
 from hpc_dl.comm.horovod.collectives import HorovodCollectives
 from hpc_dl.comm.horovod.stream_ordered import StreamOrderedCollectives
@@ -20,6 +19,9 @@ from hpc_dl.comm.protocol import Array, Op, Work
 from hpc_dl.comm.streams import StreamQueue
 from hpc_dl.comm.torch.devices import DeviceCollectives, DeviceTensors
 from hpc_dl.core.arrays import is_device_tensor
+
+#: The entry point that ``hpc-dl horovod build`` adds to an NCCL build for PyTorch.
+STREAM_ORDERED_CALL = "horovod_stream_ordered_call"
 
 
 class HorovodDeviceTensors(DeviceTensors, OverHorovod):

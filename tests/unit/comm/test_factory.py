@@ -19,7 +19,6 @@ from hpc_dl.errors import LaunchError, MissingComponentError, OptionError
 
 TORCH_ONLY = HorovodBuild(frozenset({"torch"}), nccl=False)
 WITH_NCCL = HorovodBuild(frozenset({"torch", "tensorflow"}), nccl=True)
-PATCHED = WITH_NCCL._replace(is_stream_ordered=True)
 
 MPIRUN = {"OMPI_COMM_WORLD_RANK": "0", "OMPI_COMM_WORLD_SIZE": "2"}
 HOROVODRUN = {"HOROVOD_RANK": "0", "HOROVOD_SIZE": "2"}
@@ -75,7 +74,7 @@ def setup(monkeypatch: pytest.MonkeyPatch) -> Setup:
         (Machine(MPIRUN), "mpi", "mpi4py is installed"),
         (Machine(MPIRUN, TORCH_ONLY, mpi4py=False), "horovod", "mpi4py is not installed"),
         (
-            Machine(MPIRUN, PATCHED, gpu=True, backend="nccl"),
+            Machine(MPIRUN, WITH_NCCL, gpu=True),
             "horovod",
             "Horovod is built with NCCL",
         ),

@@ -13,14 +13,13 @@ choice.has_gpu = lambda framework: True
 choice.gpu_backend = lambda: "nccl"
 print(*choice.choose("torch"))
 """
-PATCHED = "ncclAllReduce horovod_stream_ordered_call"
 WORKS = "def mpi_built(): return True"
 
 
 @pytest.mark.parametrize(
     ("version", "compiled_for", "source", "expected"),
     [
-        ("0.28.1", "2.5.0", WORKS, "horovod Horovod is built with NCCL"),
+        ("0.28.1", "2.5.0", WORKS, "torch faster than Horovod"),
         ("0.28.1", "2.3.0", "raise SystemExit", "torch Horovod was compiled for torch 2.3.0"),
         ("0.28.1", "2.5.1", "raise OSError('no libnccl')", "torch Horovod does not load"),
         ("0.28.1", "2.5.1", "def mpi_built(): return False", "torch Horovod runs on Gloo"),
@@ -34,24 +33,24 @@ def test_the_choice_on_gpus(version, compiled_for, source, expected, tmp_path):
 @pytest.mark.parametrize(
     ("script", "expected"),
     [
-        (CHOOSE, "torch faster than this Horovod"),
+        (CHOOSE, "torch faster than Horovod"),
         (f"import horovod.torch{CHOOSE}", "horovod"),
         (CHOOSE.replace('"nccl"', '""'), "horovod"),
     ],
     ids=["plain", "imports Horovod", "torch without NCCL"],
 )
-def test_an_unpatched_build_is_chosen_only_where_it_is_needed(script, expected, tmp_path):
-    output = choice_with(tmp_path, "0.28.1", "2.5.1", WORKS, "ncclAllReduce", script)
+def test_horovod_is_chosen_only_where_it_is_needed(script, expected, tmp_path):
+    output = choice_with(tmp_path, "0.28.1", "2.5.1", WORKS, script)
     assert output.startswith(expected)
 
 
-def choice_with(tmp_path, version, compiled_for, source, symbols=PATCHED, script=CHOOSE):
+def choice_with(tmp_path, version, compiled_for, source, script=CHOOSE):
     files = {
         "torch.py": "__version__ = '2.5.1'",
         "horovod/__init__.py": f"__version__ = {version!r}",
         "horovod/metadata.json": json.dumps({"pytorch": compiled_for}),
         "horovod/torch/__init__.py": source,
-        "horovod/torch/mpi_lib_v2.so": symbols,
+        "horovod/torch/mpi_lib_v2.so": "ncclAllReduce",
     }
     (tmp_path / "horovod/torch").mkdir(parents=True)
     for name, text in files.items():
