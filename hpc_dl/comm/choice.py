@@ -41,10 +41,6 @@ class Choice(NamedTuple):
     """Whether users expect this choice, so that the log line can leave out the reason."""
 
 
-#: The choice in jobs that releases up to 0.4.0 gave to Horovod.
-INSTEAD_OF_HOROVOD = Choice("torch", f"faster than Horovod, which {COMM}=horovod selects")
-
-
 def choose(framework: str | None = None) -> Choice:
     """Choose a communicator for this process.
 
@@ -93,7 +89,10 @@ def choose(framework: str | None = None) -> Choice:
         return _choose_without_horovod(launcher, framework, "mpi4py is installed")
     on_gpus = has_gpu(framework)
     if horovod.nccl and on_gpus:
+        # A script may call Horovod itself at any later time, and rely on init() to have started it.
         reason = "Horovod is built with NCCL"
+        if framework == "torch" and gpu_backend():
+            reason += f"; {COMM}=torch may be faster"
     elif importlib.util.find_spec("mpi4py") is None and not (on_gpus and gpu_backend()):
         reason = f"started by {launcher.name}; mpi4py is not installed"
     else:
@@ -101,8 +100,6 @@ def choose(framework: str | None = None) -> Choice:
     served = framework or horovod.default_framework
     problem = horovod_problem(served)
     if not problem:
-        if on_gpus and torch_nccl_is_better(served) and gpu_backend():
-            return INSTEAD_OF_HOROVOD
         return Choice("horovod", reason)
     try:
         return Choice(_choose_without_horovod(launcher, framework, "").spec, problem)
@@ -111,14 +108,6 @@ def choose(framework: str | None = None) -> Choice:
             f"several ranks were started by {launcher.name}, but {problem}. Build mpi4py with "
             "`pip install --no-binary mpi4py mpi4py`, or run `hpc-dl horovod build`"
         ) from None
-
-
-def torch_nccl_is_better(framework: str) -> bool:
-    """Return whether a job on GPUs should use torch's NCCL, although Horovod's would work."""
-    if framework != "torch":
-        return False
-    # A script that calls Horovod itself may rely on this package to initialize it.
-    return "horovod.torch" not in sys.modules or "torch" in own_horovod_imports
 
 
 def _choose_without_horovod(launcher: Launcher, framework: str | None, why_mpi: str) -> Choice:

@@ -9,7 +9,7 @@ from importlib.machinery import PathFinder
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from hpc_dl.comm.choice import horovod_problem, installed_horovod, torch_nccl_is_better
+from hpc_dl.comm.choice import horovod_problem, installed_horovod
 from hpc_dl.core.launcher_env import COMM
 
 #: Packages that communicate through ``torch.distributed``.
@@ -135,12 +135,10 @@ def resolve(backend: Backend, on_gpus: bool, fault_tolerant: bool) -> Backend:
     if spec == "auto" and on_gpus:
         horovod = installed_horovod()
         wanted = framework or "torch"
-        has_backend = has_torch and has_device_backend()
-        if horovod is not None and horovod.nccl and wanted in horovod.frameworks:
-            is_passed_over = has_backend and torch_nccl_is_better(wanted)
-            if not is_passed_over and not horovod_problem(wanted):
-                return Backend("horovod", wanted)
-        if has_backend:
+        has_nccl = horovod is not None and horovod.nccl and wanted in horovod.frameworks
+        if has_nccl and not horovod_problem(wanted):
+            return Backend("horovod", wanted)
+        if has_torch and has_device_backend():
             return Backend("torch", framework)
     return Backend(spec, framework)
 

@@ -5,7 +5,7 @@ import sys
 from collections.abc import Sequence
 from importlib.util import find_spec
 
-from hpc_dl.comm.choice import INSTEAD_OF_HOROVOD, has_gpu, import_horovod, installed_horovod
+from hpc_dl.comm.choice import has_gpu, installed_horovod
 from hpc_dl.core.dynamo import inlined
 from hpc_dl.core.launcher_env import TIMELINE, TRACKERS, scheduled_job
 from hpc_dl.world import process_sets as registry
@@ -108,11 +108,6 @@ def _is(communicator: str) -> bool:
 
 def _ask_horovod(query: str) -> bool:
     """Call a query function of Horovod; return False if the communicator is not Horovod."""
-    if is_initialized() and current().choice == INSTEAD_OF_HOROVOD:
-        # Scripts assert these, as before they use mpi4py. They have the job's MPI to themselves.
-        if query.endswith("_built"):
-            return bool(getattr(import_horovod("torch"), query)())
-        return query.startswith("mpi_")
     if not _is("horovod"):
         return False
     return bool(getattr(current().comm.hvd, query)())  # type: ignore[attr-defined]

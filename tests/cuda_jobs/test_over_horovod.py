@@ -47,11 +47,6 @@ train("control", dies=False, **OPTIONS)
 """
 
 
-@pytest.fixture(autouse=True)
-def _over_horovod(monkeypatch):
-    monkeypatch.setenv("HPC_DL_COMM", "horovod")
-
-
 @pytest.mark.parametrize(
     ("ranks", "options"), [(3, {"compression": "int8", "shard": "optimizer"}), (4, {})], ids=str
 )
@@ -184,15 +179,37 @@ assert weight.max() < 0
 
 
 def test_process_sets(launch):
-    assert "four bytes" not in launch(HOROVOD_SCRIPT, "--max-restarts=0", ranks=3)
+    output = launch(HOROVOD_SCRIPT, "--max-restarts=0", ranks=3)
+    assert "four bytes" not in output
+    assert "slows training" not in output
 
 
 @pytest.mark.usefixtures("unpatched")
-@pytest.mark.parametrize(
-    ("comm", "log"), [("horovod", "in four bytes"), ("auto", "using NCCL on 3 GPUs (faster than")]
-)
-def test_a_script_runs_unchanged_with_an_unpatched_horovod(launch, comm, log):
-    assert log in launch(HOROVOD_SCRIPT, "--max-restarts=0", ranks=3, HPC_DL_COMM=comm)
+def test_a_script_runs_unchanged_with_an_unpatched_horovod(launch):
+    output = launch(HOROVOD_SCRIPT, "--max-restarts=0", ranks=3)
+    assert "in four bytes" in output
+    assert output.count("slows training") == 1
+
+
+CALLS_HOROVOD = """
+import os
+import torch
+import hpc_dl.torch as hvd
+
+if os.environ["RANK"] == os.environ["IMPORTS_EARLY"]:
+    import horovod.torch
+hvd.init()
+import horovod.torch
+
+total = horovod.torch.allreduce(torch.ones(1, device=hvd.device()), op=horovod.torch.Sum)
+print("total", total.item())
+"""
+
+
+@pytest.mark.parametrize("imports_early", ["none", "0"])
+def test_init_starts_horovod_wherever_the_script_imports_it(launch, imports_early):
+    output = launch(CALLS_HOROVOD, "--max-restarts=0", IMPORTS_EARLY=imports_early)
+    assert output.count("total 2.0") == 2
 
 
 REDUCE_SCATTER = """

@@ -43,6 +43,12 @@ class HorovodDeviceTensors(DeviceTensors, OverHorovod):
     def _connect_gpus(self, device: torch.device) -> None:
         if self.hvd.nccl_built():
             self._check_gpus(device, "NCCL")
+            if not self.is_stream_ordered:
+                warn_once(
+                    self.rank,
+                    "this Horovod makes the host wait for each collective, which slows training. "
+                    "Run `hpc-dl horovod build`, or set HPC_DL_COMM=torch",
+                )
         if self.keeps_device_tensors:
             self._devices = self._make_collectives(self.name)
 

@@ -74,9 +74,9 @@ def setup(monkeypatch: pytest.MonkeyPatch) -> Setup:
         (Machine(MPIRUN), "mpi", "mpi4py is installed"),
         (Machine(MPIRUN, TORCH_ONLY, mpi4py=False), "horovod", "mpi4py is not installed"),
         (
-            Machine(MPIRUN, WITH_NCCL, gpu=True),
+            Machine(MPIRUN, WITH_NCCL, gpu=True, backend="nccl"),
             "horovod",
-            "Horovod is built with NCCL",
+            "Horovod is built with NCCL; HPC_DL_COMM=torch may be faster",
         ),
         (
             Machine(MPIRUN, TORCH_ONLY, gpu=True, backend="nccl"),

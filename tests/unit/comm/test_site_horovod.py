@@ -19,7 +19,7 @@ WORKS = "def mpi_built(): return True"
 @pytest.mark.parametrize(
     ("version", "compiled_for", "source", "expected"),
     [
-        ("0.28.1", "2.5.0", WORKS, "torch faster than Horovod"),
+        ("0.28.1", "2.5.0", WORKS, "horovod Horovod is built with NCCL"),
         ("0.28.1", "2.3.0", "raise SystemExit", "torch Horovod was compiled for torch 2.3.0"),
         ("0.28.1", "2.5.1", "raise OSError('no libnccl')", "torch Horovod does not load"),
         ("0.28.1", "2.5.1", "def mpi_built(): return False", "torch Horovod runs on Gloo"),
@@ -27,24 +27,6 @@ WORKS = "def mpi_built(): return True"
     ],
 )
 def test_the_choice_on_gpus(version, compiled_for, source, expected, tmp_path):
-    assert choice_with(tmp_path, version, compiled_for, source).startswith(expected)
-
-
-@pytest.mark.parametrize(
-    ("script", "expected"),
-    [
-        (CHOOSE, "torch faster than Horovod"),
-        (f"import horovod.torch{CHOOSE}", "horovod"),
-        (CHOOSE.replace('"nccl"', '""'), "horovod"),
-    ],
-    ids=["plain", "imports Horovod", "torch without NCCL"],
-)
-def test_horovod_is_chosen_only_where_it_is_needed(script, expected, tmp_path):
-    output = choice_with(tmp_path, "0.28.1", "2.5.1", WORKS, script)
-    assert output.startswith(expected)
-
-
-def choice_with(tmp_path, version, compiled_for, source, script=CHOOSE):
     files = {
         "torch.py": "__version__ = '2.5.1'",
         "horovod/__init__.py": f"__version__ = {version!r}",
@@ -56,5 +38,6 @@ def choice_with(tmp_path, version, compiled_for, source, script=CHOOSE):
     for name, text in files.items():
         (tmp_path / name).write_text(text)
     rank = {"OMPI_COMM_WORLD_RANK": "0", "OMPI_COMM_WORLD_SIZE": "2", "PYTHONPATH": str(tmp_path)}
-    command = [sys.executable, "-c", script]
-    return subprocess.check_output(command, env=os.environ | rank, text=True, timeout=60)
+    command = [sys.executable, "-c", CHOOSE]
+    output = subprocess.check_output(command, env=os.environ | rank, text=True, timeout=60)
+    assert output.startswith(expected)
