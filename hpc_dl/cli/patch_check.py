@@ -33,7 +33,7 @@ _ADAPTERS = {
     "pytorch_lightning": "lightning",
     "transformers": "transformers",
 }
-_REMEDY = "Upgrade hpc_dl, or install the versions that docs/reference/versions.md lists"
+_REMEDY = "Upgrade hpc_dl, or install the versions that docs/reference/versions.md lists as tested"
 
 
 def main() -> None:

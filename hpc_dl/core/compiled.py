@@ -14,6 +14,8 @@ import threading
 from collections.abc import Callable
 from typing import Any
 
+from hpc_dl.core.launcher_env import find_place
+
 log = logging.getLogger("hpc_dl.compress")
 #: Functions marked with ``called_by_loops`` that are not yet registered with numba.
 _called: list[Callable[..., Any]] = []
@@ -77,7 +79,7 @@ class Kernel:
     @functools.cached_property
     def fastest(self) -> Callable[..., Any]:
         """The compiled loop, or the reference without numba."""
-        if not available():
+        if not available() and find_place().rank == 0:
             _warn_of_numpy(_numba())
         function: Callable[..., Any] = compiled(self.loop, self._error_model) or self.reference
         return function

@@ -85,8 +85,8 @@ class Patch:
         version = getattr(sys.modules.get(library), "__version__", "as installed")
         return (
             f"hpc_dl cannot provide {self.feature} with {library} {version}: "
-            f"{self.problems[name]}. Upgrade hpc_dl, or install a version that "
-            "docs/reference/versions.md lists"
+            f"{self.problems[name]}. Upgrade hpc_dl, or install the version that "
+            "docs/reference/versions.md lists as tested"
         )
 
     def _is_needed(self) -> bool:

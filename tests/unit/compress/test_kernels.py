@@ -390,7 +390,10 @@ def test_without_numba_numpy_is_used_with_one_warning(
     assert record.levelno == logging.WARNING
 
 
-def test_the_package_loads_without_numba() -> None:
+@pytest.mark.parametrize(("rank", "warnings"), [(0, 1), (1, 0)])
+def test_the_package_loads_without_numba(rank, warnings, monkeypatch) -> None:
+    monkeypatch.setenv("RANK", str(rank))
+    monkeypatch.setenv("WORLD_SIZE", "2")
     code = (
         "import sys; sys.modules['numba'] = None\n"
         "import numpy as np\n"
@@ -410,4 +413,4 @@ def test_the_package_loads_without_numba() -> None:
         check=True,
     )
     assert done.stdout.splitlines() == ["[1.0, 1.0, 1.0]", "[1.0, 1.0]"]
-    assert done.stderr.count("hpc_dl[kernels]") == 1
+    assert done.stderr.count("hpc_dl[kernels]") == warnings
