@@ -140,6 +140,48 @@ def test_objects_from_other_ranks_are_unpickled_but_files_are_not(tmp_path: Path
     assert launch(tmp_path, UNPICKLED) == {"files": [], "ranks": ["Counter"]}
 
 
+IMPORTED = """
+import json, sys
+from collections import Counter
+from pathlib import Path
+import numpy as np
+import torch
+import torch.distributed.checkpoint as dcp
+import hpc_dl.torch as hvd
+from click.testing import CliRunner
+from hpc_dl.checkpoint.export.dcp import load_dcp
+from hpc_dl.cli import main
+
+hvd.init()
+model = torch.nn.Linear(2, 1, bias=False)
+if hvd.rank() == 0:
+    dcp.save({"model": {"weight": torch.ones(1, 2)}}, checkpoint_id="saved")
+    np.savez("train.npz", x=np.array([Counter("aab")]), label=[0])
+hvd.barrier()
+
+names = []
+sys.addaudithook(lambda event, args: event == "pickle.find_class" and names.append(args[1]))
+load_dcp("saved", model=model)
+assert model.weight.tolist() == [[1, 1]]
+if hvd.rank() == 0:
+    packing = CliRunner().invoke(main, ["data", "pack", "train.npz", "packed"])
+    ours = names.copy()
+    dcp.load({"model": model.state_dict()}, checkpoint_id="saved")
+    np.load("train.npz", allow_pickle=True)["x"]
+    result = {"ours": ours, "control": names, "packing": packing.output}
+    Path("result.json").write_text(json.dumps(result))
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.needs("torch")
+def test_the_pickles_of_dcp_directories_and_data_sources_are_not_loaded(tmp_path: Path) -> None:
+    found = launch(tmp_path, IMPORTED)
+    assert found["ours"] == []
+    assert {"Metadata", "Counter"} <= set(found["control"])
+    assert "pickled" in found["packing"]
+
+
 def test_the_ports_of_staging(tmp_path: Path) -> None:
     nodes = AgentConnections(["a"], "127.0.0.1")
     write_agent(tmp_path / "agent.pyz")
