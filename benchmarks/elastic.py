@@ -36,6 +36,9 @@ RECOVERED_STEPS = 3
 TRAINING = Path(__file__).parent / "workloads" / "elastic_training.py"
 #: The timeouts for the first step of all ranks, and for the end of a job.
 START_TIMEOUT, END_TIMEOUT = 120.0, 30.0
+#: A Horovod rank that is not waiting for the dead one notices the failure only after this timeout,
+#: which defaults to 30 s. It also limits the rendezvous, and so must cover a new rank's imports.
+GLOO_TIMEOUT = 5
 
 
 class FailureSchedule(NamedTuple):
@@ -131,6 +134,7 @@ class Horovod(Way):
         self.add_nodes(folder)
         launch = [sys.executable, "-m", "horovod.runner.launch", "--gloo", "-np", str(RANKS)]
         limits = ["--min-np", str(LEAST), "--max-np", str(RANKS), "--network-interfaces", "lo"]
+        limits += ["--gloo-timeout-seconds", str(GLOO_TIMEOUT)]
         discovery = ["--host-discovery-script", str(script), sys.executable]
         return [*launch, *limits, *discovery, *self._training("horovod", folder, plan)]
 
@@ -288,7 +292,7 @@ def table(found: Mapping[str, Sequence[Measured]], plan: FailureSchedule) -> Res
 
 @click.command()
 @click.option("--rounds", default=5, show_default=True, help="Failures for each method.")
-@click.option("--seconds", default=30.0, show_default=True, help="The longest observation.")
+@click.option("--seconds", default=60.0, show_default=True, help="The longest observation.")
 @click.option("--node-after", default=0.0, show_default=True, help="Seconds until a new node.")
 @click.option("--step", default=0.1, show_default=True, help="Seconds per step.")
 @click.option("--seed", default=1, show_default=True, help="Chooses the ranks that are killed.")
