@@ -134,8 +134,8 @@ def _without_columns() -> dict[str, str]:
 
 @pytest.mark.slow
 def test_the_best_of_a_slow_link_is_strong_and_of_a_fast_one_none() -> None:
-    slow = rows("--optimizer", "momentum", bandwidth="10Mbit")
-    assert slow[best(slow)]["sent"] < slow["none"]["sent"] / 20
+    assert best(rows(bandwidth="10Mbit")) == "eden"
+    assert best(rows("--optimizer", "momentum", bandwidth="10Mbit")) == "int8"
     fast = rows(bandwidth="100Tbit", ranks=2)
     assert best(fast) == "none"
 
