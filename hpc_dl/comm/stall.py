@@ -33,8 +33,8 @@ CAUSES = (
 )
 
 REMEDY = (
-    "Give all ranks equally many batches (hvd.DataLoader, hpc_dl.data.ShardedSampler, or "
-    "steps_per_epoch of model.fit()), or let those that have no more call join()"
+    "Give all ranks equally many batches (hvd.DataLoader in PyTorch, hpc_dl.data.ShardedSampler, "
+    "or steps_per_epoch of model.fit()), or let those that have no more call join()"
 )
 
 _creation_order = itertools.count()

@@ -191,6 +191,23 @@ def test_a_script_runs_unchanged_with_an_unpatched_horovod(launch):
     assert output.count("slows training") == 1
 
 
+DISJOINT_SETS = """
+import torch
+import hpc_dl.torch as hvd
+
+sets = [hvd.ProcessSet([0, 1]), hvd.ProcessSet([2, 3])]
+hvd.init(process_sets=sets)
+hvd.allreduce(torch.ones(2, device=hvd.device()), process_set=sets[hvd.rank() // 2])
+"""
+
+
+@pytest.mark.usefixtures("unpatched")
+def test_an_unpatched_horovod_is_reported_once_for_all_process_sets(launch):
+    output = launch(DISJOINT_SETS, "--max-restarts=0", ranks=4)
+    assert output.count("slows training") == 1
+    assert "unless the script calls Horovod" in output
+
+
 CALLS_HOROVOD = """
 import os
 import torch

@@ -45,9 +45,10 @@ class HorovodDeviceTensors(DeviceTensors, OverHorovod):
             self._check_gpus(device, "NCCL")
             if not self.is_stream_ordered:
                 warn_once(
-                    self.rank,
+                    self.hvd.rank(),  # Each process set has a rank 0 of its own.
                     "this Horovod makes the host wait for each collective, which slows training. "
-                    "Run `hpc-dl horovod build`, or set HPC_DL_COMM=torch",
+                    "On NVIDIA GPUs, run `hpc-dl horovod build`. HPC_DL_COMM=torch also helps, "
+                    "unless the script calls Horovod itself or needs MPI",
                 )
         if self.keeps_device_tensors:
             self._devices = self._make_collectives(self.name)

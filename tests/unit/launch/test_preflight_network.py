@@ -77,9 +77,11 @@ def test_the_choice_depends_on_the_installation_and_not_on_the_gpus(
     cases = ((False, "", "torch"), (True, "it does not load", "torch"), (True, "", "horovod"))
     for has_nccl, problem, spec in cases:
         monkeypatch.setattr(backend, "horovod_problem", lambda _, problem=problem: problem)
-        build = HorovodBuild(frozenset(["torch"]), has_nccl)
+        build = HorovodBuild(frozenset(["torch", "tensorflow"]), has_nccl)
         monkeypatch.setattr(backend, "installed_horovod", lambda build=build: build)
         assert resolve(Backend(), on_gpus=True, fault_tolerant=False).spec == spec
+        keras = Backend(framework="tensorflow")
+        assert resolve(keras, on_gpus=True, fault_tolerant=False).spec == spec
     assert resolve(Backend(), on_gpus=True, fault_tolerant=True).spec == "torch"
     assert resolve(Backend("torch"), on_gpus=True, fault_tolerant=False).spec == "torch"
     assert resolve(Backend(), on_gpus=False, fault_tolerant=False).spec == "auto"
