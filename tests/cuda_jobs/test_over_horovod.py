@@ -198,6 +198,7 @@ import hpc_dl.torch as hvd
 sets = [hvd.ProcessSet([0, 1]), hvd.ProcessSet([2, 3])]
 hvd.init(process_sets=sets)
 hvd.allreduce(torch.ones(2, device=hvd.device()), process_set=sets[hvd.rank() // 2])
+hvd.barrier()  # Horovod shuts down when any rank exits.
 """
 
 
@@ -206,6 +207,31 @@ def test_an_unpatched_horovod_is_reported_once_for_all_process_sets(launch):
     output = launch(DISJOINT_SETS, "--max-restarts=0", ranks=4)
     assert output.count("slows training") == 1
     assert "unless the script calls Horovod" in output
+
+
+OUTLIVES_A_RANK = """
+import time
+import torch
+import hpc_dl.torch as hvd
+
+pair = hvd.ProcessSet([0, 1])
+hvd.init(process_sets=[pair])
+x = torch.ones(2, device=hvd.device())
+if pair.included():
+    hvd.allreduce(x, process_set=pair).tolist()
+hvd.barrier()
+while pair.included():
+    time.sleep(2)
+    hvd.allreduce(x, process_set=pair).tolist()
+"""
+
+
+@pytest.mark.parametrize("build", ["patched", "unpatched"])
+def test_a_process_set_that_outlives_a_rank_is_explained(launch, request, build):
+    if build == "unpatched":
+        request.getfixturevalue(build)
+    output = launch(OUTLIVES_A_RANK, "--max-restarts=0", ranks=3, fails=True)
+    assert "Call hvd.barrier() before any rank exits" in output
 
 
 CALLS_HOROVOD = """

@@ -20,6 +20,10 @@ ONE_JOIN = (
     "A loop with uneven batches must take its optimizer, its collectives and join() from one "
     "library. Change the remaining imports, or start the job with --as-horovod"
 )
+_SETS_END_TOGETHER = (
+    "Horovod then shuts down all process sets, even those without that rank. Call hvd.barrier() "
+    "before any rank exits"
+)
 
 #: Horovod refuses to register the same ranks twice, and keeps sets until it shuts down.
 process_sets: dict[tuple[int, ...], Any] = {}
@@ -82,10 +86,14 @@ class OverHorovod(ThroughHost):
         for line in text.splitlines():  # TensorFlow puts stacks around Horovod's sentence.
             if "Mismatched" in line:
                 raise MismatchError(f"ranks called different collectives: {line}") from error
-        if "has been shut down" in text:
+        # Only Horovod's shutdown removes the process sets that are registered here.
+        if "has been shut down" in text or "Process set provided does not exist" in text:
+            remedy = REMEDY
+            if self.process_set is not self.hvd.global_process_set:
+                remedy = f"{_SETS_END_TOGETHER}. {REMEDY}"
             raise MismatchError(
                 f"another rank ended the program or called shutdown(), while rank {self.rank} "
-                f"waits for it in {self.watchdog.describe_call()}. {REMEDY}"
+                f"waits for it in {self.watchdog.describe_call()}. {remedy}"
             ) from error
 
     def watch_for_mixed_join(self) -> None:
