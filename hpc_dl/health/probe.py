@@ -174,6 +174,24 @@ class Probe:
 
     def _sample_main_thread(self) -> dict[str, Any]:
         """Return the fields of an ``activity.MainThread``."""
+        sample = self._sample_stacks(in_own_call=bool(collectives.own_call()))
+        accelerator, allocations = _accelerator()
+        if accelerator and not sample["in_flight"]:
+            sample["in_flight"] = collectives.is_in_flight(not sample["moved"])
+        return {
+            **sample,
+            "cpu": time.clock_gettime(self._main_clock),
+            "threads_spin": threads_spin or "horovod.common.basics" in sys.modules,
+            "allocations": allocations,
+            "usage": processes.usage(f"self/task/{self._process}")[0],
+        }
+
+    def _sample_stacks(self, in_own_call: bool) -> dict[str, bool]:
+        """Return the fields that come from the threads' stacks.
+
+        Nothing here may do I/O or otherwise release the GIL. The frames would keep the locals of
+        a call that returns meanwhile, and Dynamo restores the grad mode in the destructor of one.
+        """
         chains = {ident: frame_chain(frame) for ident, frame in other_frames().items()}
         chain = chains.get(self._main, [])
         files = (frame.f_code.co_filename for found in chains.values() for frame in found)
@@ -181,7 +199,7 @@ class Probe:
         position = hash(tuple((id(frame.f_code), frame.f_lasti) for frame in chain))
         moved = position != self._position
         self._position = position
-        in_flight = bool(collectives.own_call()) or frames.has_backend_call(files)
+        in_flight = in_own_call or frames.has_backend_call(files)
         # The script may compute while another thread serves an asynchronous collective.
         waiting = bool(frames.communication_call(stack)) or (
             in_flight and frames.is_in_hpc_dl(stack)
@@ -193,16 +211,11 @@ class Probe:
         self._was_waiting = waiting
         if stack and "/tensorflow/" in stack[0].file:  # It has no hook for the steps of a graph.
             called_again |= is_first_sight(chain[0])
-        accelerator, allocations = _accelerator()
         return {
-            "cpu": time.clock_gettime(self._main_clock),
             "moved": moved,
             "waiting": waiting,
             "called_again": called_again,
-            "in_flight": in_flight or (accelerator and collectives.is_in_flight(not moved)),
-            "threads_spin": threads_spin or "horovod.common.basics" in sys.modules,
-            "allocations": allocations,
-            "usage": processes.usage(f"self/task/{self._process}")[0],
+            "in_flight": in_flight,
         }
 
     def _details(self) -> dict[str, Any]:

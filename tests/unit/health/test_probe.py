@@ -20,13 +20,17 @@ class Activation:
     pass
 
 
-@pytest.mark.parametrize("look", [Probe._sample_main_thread, Probe._details])
-def test_a_sampled_call_frees_its_tensors_without_the_garbage_collector(look):
+@pytest.fixture
+def probe():
     probe = Probe.__new__(Probe)  # without a monitor
     probe._main, probe._process = threading.get_ident(), os.getpid()
     probe._main_clock = time.pthread_getcpuclockid(probe._main)
     probe._position, probe._was_waiting = 0, False
+    return probe
 
+
+@pytest.mark.parametrize("look", [Probe._sample_main_thread, Probe._details])
+def test_a_sampled_call_frees_its_tensors_without_the_garbage_collector(probe, look):
     def forward():
         activation = Activation()
         with ThreadPoolExecutor(1) as pool:
@@ -38,6 +42,42 @@ def test_a_sampled_call_frees_its_tensors_without_the_garbage_collector(look):
         assert forward()() is None
     finally:
         gc.enable()
+
+
+@pytest.mark.parametrize(
+    ("look", "query", "answer"),
+    [
+        (Probe._sample_main_thread, "processes.usage", (0, 0)),
+        (Probe._sample_main_thread, "_accelerator", (False, 0)),
+        (Probe._sample_main_thread, "collectives.own_call", None),
+        (Probe._details, "collectives.pending_call", None),
+    ],
+)
+def test_a_call_that_returns_while_the_probe_waits_frees_its_locals(
+    probe, monkeypatch, look, query, answer
+):
+    """Dynamo relies on the destructor of a local variable to restore the grad mode."""
+    is_waiting = threading.Event()
+    has_returned = threading.Event()
+
+    def slow_query(*_):
+        is_waiting.set()
+        assert has_returned.wait(60)
+        return answer
+
+    def forward(pool):
+        activation = Activation()
+        sample = pool.submit(look, probe)
+        assert is_waiting.wait(60)
+        return weakref.ref(activation), sample
+
+    monkeypatch.setattr(f"hpc_dl.health.probe.{query}", slow_query)
+    with ThreadPoolExecutor(1) as pool:
+        reference, sample = forward(pool)
+        is_freed = reference() is None
+        has_returned.set()
+        sample.result(60)
+    assert is_freed
 
 
 def test_no_garbage_is_collected_while_a_stack_is_walked():
