@@ -77,7 +77,9 @@ def servers(job: str) -> list[str]:
 def test_a_server_joins_and_another_leaves(tmp_path: Path) -> None:
     """The first server hands over all its shards."""
     run, job = tmp_path / "run", ROOT / "jobs" / "digits.py"
-    slowly = ("-m", "hpc_dl.testing.faults", "slow=5@0:0")  # so that there is time for all this
+    # Slow steps leave time for all this. The first is exempt, because it waits for the server to
+    # import torch, and five times that wait can exceed the timeout on a busy machine.
+    slowly = ("-m", "hpc_dl.testing.faults", "slow=5@0:1")
     options = ("--strategy", "parameter_server", "--epochs", 12, "--run-dir", run)
     with (tmp_path / "log").open("w") as log, ExitStack() as started:
 
