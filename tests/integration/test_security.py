@@ -77,8 +77,12 @@ world.allgather_object(0)
 PRIVATE = ["127.0.0.1", True]
 
 
-def listeners_of_a_job(folder: Path, *options: str) -> Any:
+def link_job_sockets(folder: Path) -> None:
     (folder / "job_sockets.py").symlink_to(Path(__file__).parents[1] / "support/job_sockets.py")
+
+
+def listeners_of_a_job(folder: Path, *options: str) -> Any:
+    link_job_sockets(folder)
     return launch(folder, LISTENERS, f"--env=TEST_PID={os.getpid()}", *options)
 
 
@@ -101,6 +105,31 @@ def test_the_store_of_torch_serves_a_client_without_a_secret(tmp_path: Path) -> 
     # The key that the client has found holds the secret of the ranks' own ports.
     assert found.pop("store") == ["127.0.0.1", True]
     assert found == {"launcher": [], "monitor": [PRIVATE], "rank": [PRIVATE]}
+
+
+PROCESS_GROUP = """
+import json, os
+from pathlib import Path
+from job_sockets import listeners
+from torch.distributed import TCPStore, distributed_c10d
+import hpc_dl.torch as hvd
+
+hvd.init(process_group=True)
+if hvd.rank() == 0:
+    store = distributed_c10d._get_default_store().underlying_store
+    store.set("of the job", "")
+    (address,) = [each for each in listeners(os.getpid()) if each[1] == store.port]
+    is_readable = TCPStore(*address).check(["of the job"])
+    Path("result.json").write_text(json.dumps([address[0], is_readable]))
+hvd.barrier()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.needs("torch")
+def test_torch_distributed_opens_that_store_over_mpi_too(tmp_path: Path) -> None:
+    link_job_sockets(tmp_path)
+    assert launch(tmp_path, PROCESS_GROUP, "--env=HPC_DL_COMM=mpi") == ["127.0.0.1", True]
 
 
 # A pickle can run code only through a name that it looks up, and Python audits each lookup.
