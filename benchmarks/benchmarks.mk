@@ -54,7 +54,7 @@ bench-checkpoint: .venv/stamp-all  ## training stall and write time of a checkpo
 bench-elastic: horovod  ## work lost in a rank failure, against restarts and Horovod
 	$(PYTHON) benchmarks/elastic.py
 
-bench-stopping: .venv/stamp-all  ## steps lost when Slurm stops a job, against sbatch with torchrun (root)
+bench-stopping: .venv/stamp-all  ## steps lost when Slurm stops a job, against signal handlers under sbatch (root)
 	$(PYTHON) benchmarks/stopping.py
 
 bench-compress: .venv/stamp-all  ## throughput of the compression kernels

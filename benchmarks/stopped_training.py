@@ -1,7 +1,8 @@
-"""The job of ``stopping.py``: ``stopped_training.py FOLDER {checkpointer,handler} CHILDREN``.
+"""The job of ``stopping.py``: ``stopped_training.py FOLDER SAVER CHILDREN``.
 
-Each step waits for a child process. With ``handler``, the script is plain PyTorch as it is usually
-written for Slurm: it saves at an interval, and after the step in which it receives SIGTERM.
+Each step waits for a child process. SAVER is ``checkpointer``, or one of two for plain PyTorch.
+With ``sigterm``, the script saves at an interval, and after the step in which it receives SIGTERM.
+With ``warning``, it also saves after the step in which it receives Slurm's SIGUSR1.
 """
 
 import itertools
@@ -57,8 +58,7 @@ def main(folder: Path, saver: str, children: str) -> None:
         hvd.init()
         checkpoint = Checkpointer(folder / "checkpoints", every_steps=SAVE_EVERY)
         checkpoint.track(model=model, optimizer=optimizer).restore()
-    data = batches(children)  # In a shell script, only the Checkpointer protects the workers.
-    if saver == "handler":
+    else:
         rank = os.getpid()
 
         def note(number: int, _frame: object) -> None:
@@ -66,7 +66,11 @@ def main(folder: Path, saver: str, children: str) -> None:
                 received.append(number)
 
         signal.signal(signal.SIGTERM, note)
-    is_first = os.environ["RANK"] == "0"
+        if saver == "warning":
+            signal.signal(signal.SIGUSR1, note)
+    # The workers start last, so that they inherit the handlers or the Checkpointer's protection.
+    data = batches(children)
+    is_first = os.environ.get("RANK", os.environ.get("SLURM_PROCID")) == "0"
     for step, _ in enumerate(data, 1):
         optimizer.zero_grad()
         model(torch.ones(4)).backward()

@@ -1,6 +1,9 @@
-"""Count the steps that a job loses when Slurm stops it, against sbatch with torchrun. Needs root.
+"""Count the steps that a job loses when Slurm stops it, against plain sbatch jobs. Needs root.
 
-Each cell is a job on the cluster of ``tests/cluster``. The jobs of one event run side by side.
+One peer runs under torchrun, and saves on SIGTERM. The other asks Slurm for the same warning as
+hpc_dl does, and runs directly under srun, so that its own handler receives it.
+
+Each job runs on the cluster of ``tests/cluster``. The jobs of one event and round run side by side.
 """
 
 import argparse
@@ -9,9 +12,11 @@ import os
 import re
 import shlex
 import shutil
+import statistics
 import sys
 import tempfile
 import time
+from collections import defaultdict
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -41,6 +46,9 @@ SCRIPTS = {
     "torchrun in a shell script": ("loader", "node"),
     "srun torchrun in a shell script": ("pool", "job"),
 }
+#: The ways of saving that ``stopped_training.py`` has, with hpc_dl's first.
+SAVERS = ("checkpointer", "sigterm", "warning")
+WARN_SECONDS = 30
 TIMEOUT = 900.0
 
 
@@ -71,23 +79,28 @@ class Outcome(NamedTuple):
     log: str
 
 
-def submit(cluster: Cluster, event: str, script: str, is_ours: bool, ranks: int) -> Cell:
+def submit(cluster: Cluster, event: str, script: str, saver: str, ranks: int) -> Cell:
     """Submit the job of one cell, with ``hpc-dl submit`` or with sbatch."""
     folder = Path(tempfile.mkdtemp(dir=cluster.folder))
     shutil.copy(TRAINING, folder / "train.py")
     children, per = SCRIPTS[script]
-    words = ["train.py", str(folder), "checkpointer" if is_ours else "handler", children]
-    torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone"]
-    line = shlex.join([*torchrun, f"--nproc-per-node={ranks}", *words])
+    is_ours = saver == "checkpointer"
+    words = ["train.py", str(folder), saver, children]
+    options = [f"--partition={EVENTS[event]}", "--time=30", "--mem=4G"]
+    if saver == "warning":
+        line = shlex.join([sys.executable, *words])
+        options += [f"--ntasks={ranks}", f"--signal=USR1@{WARN_SECONDS}"]
+    else:
+        torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone"]
+        line = shlex.join([*torchrun, f"--nproc-per-node={ranks}", *words])
     if per == "job" or not is_ours:
         line = f"srun --mpi=none {line}"
     (folder / "job.sh").write_text(f"#!/bin/bash\n{line}\n")
-    options = [f"--partition={EVENTS[event]}", "--time=30", "--mem=4G"]
     if not is_ours:
         command = ["sbatch", "--parsable", "--requeue", "--output=job.log", "--open-mode=append"]
         done = cluster.run([*command, *options, "job.sh"], check=True, folder=folder)
         return Cell(done.stdout.strip(), folder)
-    options += ["--run-dir=run", "--set=preflight=false", "--set=warn_seconds=30"]
+    options += ["--run-dir=run", "--set=preflight=false", f"--set=warn_seconds={WARN_SECONDS}"]
     if per:
         cluster.submit(folder, "job.sh", *options, f"--shell-per={per}", "--set=restarts=100")
     else:
@@ -97,11 +110,11 @@ def submit(cluster: Cluster, event: str, script: str, is_ours: bool, ranks: int)
 
 
 def measure(
-    cluster: Cluster, event: str, jobs: Sequence[tuple[str, bool]], ranks: int = 1
+    cluster: Cluster, event: str, jobs: Sequence[tuple[str, str]], ranks: int = 1
 ) -> list[Outcome]:
-    """Stop jobs, each given as a script and whether it uses hpc_dl, and return the outcomes."""
+    """Stop jobs, each given as a script and one of ``SAVERS``, and return the outcomes."""
     began = time.monotonic()
-    cells = [submit(cluster, event, script, is_ours, ranks) for script, is_ours in jobs]
+    cells = [submit(cluster, event, script, saver, ranks) for script, saver in jobs]
     ids = [cell.job for cell in cells]
 
     def log(cell: Cell) -> str:
@@ -140,43 +153,58 @@ def measure(
         cluster.run(["scancel", *ids])
 
 
+def summary(outcomes: Sequence[Outcome]) -> str:
+    """Format the median and the range of the steps lost, with a star if all jobs were requeued."""
+    lost = [outcome.lost for outcome in outcomes]
+    text = f"{statistics.median(lost):g}"
+    if min(lost) < max(lost):
+        text += f" ({min(lost)}-{max(lost)})"
+    if all(outcome.is_requeued for outcome in outcomes):
+        text += "*"
+    return text
+
+
 def main() -> None:
     """Run all cells, and print the table."""
     parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--event", action="append", choices=EVENTS, help="may be repeated")
     parser.add_argument("--logs", type=Path, help="a file for the logs of all jobs")
     options = parser.parse_args()
     os.environ |= {"OMPI_ALLOW_RUN_AS_ROOT": "1", "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1"}
+    events = options.event or list(EVENTS)
     # Under sbatch, the shell scripts would repeat the cells of the same children.
-    plain = {SCRIPTS[script][0]: script for script in SCRIPTS if not SCRIPTS[script][1]}
-    jobs = [*((script, True) for script in SCRIPTS), *((one, False) for one in plain.values())]
-    found: dict[str, dict[tuple[str, bool], Outcome]] = {}
+    plain = {children: script for script, (children, per) in SCRIPTS.items() if not per}
+    cells = {
+        script: [(script, SAVERS[0]), *((plain[children], saver) for saver in SAVERS[1:])]
+        for script, (children, _) in SCRIPTS.items()
+    }
+    jobs = list(dict.fromkeys(job for cell in cells.values() for job in cell))
+    found: dict[tuple[str, tuple[str, str]], list[Outcome]] = defaultdict(list)
 
-    def run(events: Sequence[str]) -> None:
-        for event in events:
-            found[event] = dict(zip(jobs, measure(cluster, event, jobs), strict=True))
-            print(event, [one[:2] for one in found[event].values()], file=sys.stderr, flush=True)
-            if options.logs:
-                with options.logs.open("a") as file:
-                    file.writelines(f"== {event} {job}\n{x.log}" for job, x in found[event].items())
+    def run(in_turn: Sequence[str]) -> None:
+        for event in list(in_turn) * options.rounds:
+            outcomes = measure(cluster, event, jobs)
+            print(event, [outcome[:2] for outcome in outcomes], file=sys.stderr, flush=True)
+            for job, outcome in zip(jobs, outcomes, strict=True):
+                found[event, job].append(outcome)
+                if options.logs:
+                    with options.logs.open("a") as file:
+                        file.write(f"== {event} {job}\n{outcome.log}")
 
+    apart = [event for event in events if EVENTS[event] == "renamed"]
+    sharing = [event for event in events if event not in apart]
     with tempfile.TemporaryDirectory(prefix="hpc-dl-stopping-") as folder:
         os.chmod(folder, 0o755)
         with Cluster(Path(folder), rough=1) as cluster, ThreadPoolExecutor() as pool:
-            list(pool.map(run, (list(EVENTS)[:1], list(EVENTS)[1:])))
+            list(pool.map(run, (apart, sharing)))
 
-    def text(outcome: Outcome) -> str:
-        return f"{outcome.lost}{'*' * outcome.is_requeued}"
-
-    rows = [
-        [script]
-        + [
-            f"{text(found[event][script, True])} / {text(found[event][plain[children], False])}"
-            for event in EVENTS
-        ]
-        for script, (children, _) in SCRIPTS.items()
-    ]
-    title = "Steps lost with hpc-dl submit / with sbatch and torchrun (* requeued)"
-    print(markdown(Results(title, ("script", *EVENTS), rows)))
+    rows = []
+    for script, cell in cells.items():
+        figures = [" / ".join(summary(found[event, job]) for job in cell) for event in events]
+        rows.append([script, *figures])
+    title = "Steps lost with hpc-dl submit / torchrun and SIGTERM / srun and SIGUSR1 (* requeued)"
+    print(markdown(Results(title, ("script", *events), rows)))
 
 
 if __name__ == "__main__":
