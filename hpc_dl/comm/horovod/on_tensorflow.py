@@ -80,15 +80,19 @@ def allreduce_in_graph(
 ) -> list[Any]:
     """Add Horovod's operations to the current graph. They run on this rank's GPU if it has one."""
     if op is Op.AVERAGE:
-        op, scale = Op.SUM, scale / group.size()
+        op = Op.SUM
+        scale /= group.size()
     results = []
     device = f"/GPU:{gpu}" if tf.config.get_visible_devices("GPU") else "/CPU:0"
     # Horovod matches operations by name. In a new scope, TensorFlow does not renumber them.
     with tf.device(device), tf.compat.v1.get_default_graph().name_scope("HpcDlAllreduce"):
         for number, tensor in enumerate(tensors):
             before, during, after = _split_factor(tensor.dtype, scale)
+            sent = tensor
+            if tensor.dtype == tf.bfloat16:
+                sent = tf.cast(tensor, tf.float32)
             reduced = hvd.allreduce(
-                tf.cast(tensor, tf.float32) if tensor.dtype == tf.bfloat16 else tensor,
+                sent,
                 op=_OPS[op],
                 name=f"{name}.{number}",
                 prescale_factor=before,
@@ -96,7 +100,9 @@ def allreduce_in_graph(
                 process_set=group,
                 ignore_name_scope=True,
             )
-            results.append(tf.cast(reduced if after == 1.0 else reduced * after, tensor.dtype))
+            if after != 1.0:
+                reduced = reduced * after
+            results.append(tf.cast(reduced, tensor.dtype))
     return results
 
 
