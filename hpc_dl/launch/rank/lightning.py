@@ -330,7 +330,8 @@ class _RequeueSave:
         trainer.save_checkpoint(path)
         message = f"Lightning has saved {path} at step {trainer.global_step}"
         if trainer.is_global_zero:
-            print(f"hpc-dl: {message}", file=sys.stderr, flush=True)
+            hint = "later Slurm jobs in that directory may load it, so delete it to start over"
+            print(f"hpc-dl: {message}; {hint}", file=sys.stderr, flush=True)
         stop_requests.note_final_save()
         raise Interrupted(message)
 
