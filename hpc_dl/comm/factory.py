@@ -26,7 +26,7 @@ from hpc_dl.comm.choice import (
     installed_horovod,
 )
 from hpc_dl.comm.protocol import Communicator
-from hpc_dl.comm.serial import SerialCommunicator
+from hpc_dl.comm.serial import ChildCommunicator, SerialCommunicator
 from hpc_dl.core.launcher_env import (
     COMM,
     ELASTIC,
@@ -84,7 +84,10 @@ def make(spec: str = "auto", framework: str | None = None) -> tuple[Communicator
     rank = find_place().rank
     if parsed.name != "serial" and is_child_of_rank(parsed.name, rank, os.environ):
         why = f"rank {rank} of a job has started this process, which is not a rank itself"
-        return SerialCommunicator(), Choice("serial", why)
+        launcher = find_launcher()
+        if launcher is not None and launcher.size == 1:
+            return SerialCommunicator(), Choice("serial", why)
+        return ChildCommunicator(rank), Choice("serial", why)
     try:
         with limited_wait(rank, os.environ):
             communicator = maker(framework, **parsed.options)

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from importlib.util import find_spec
 
 from hpc_dl.comm.choice import has_gpu, installed_horovod
+from hpc_dl.comm.serial import ChildCommunicator
 from hpc_dl.core.dynamo import inlined
 from hpc_dl.core.launcher_env import TIMELINE, TRACKERS, scheduled_job
 from hpc_dl.world import process_sets as registry
@@ -63,13 +64,19 @@ def shutdown() -> None:
 @inlined
 def rank() -> int:
     """Return the global rank of this process, from 0 to ``size() - 1``."""
-    return current().comm.rank
+    comm = current().comm
+    if isinstance(comm, ChildCommunicator):
+        comm.warn_in_loader_worker()
+    return comm.rank
 
 
 @inlined
 def size() -> int:
     """Return the number of ranks (the world size)."""
-    return current().comm.size
+    comm = current().comm
+    if isinstance(comm, ChildCommunicator):
+        comm.warn_in_loader_worker()
+    return comm.size
 
 
 @inlined

@@ -40,7 +40,7 @@ def bench(monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
 
 
 def test_two_ranks_with_loader_workers_save_on_scancel(cluster: Cluster, bench: Any) -> None:
-    (outcome,) = bench.measure(cluster, "scancel", [("loader workers", True)], ranks=2)
+    (outcome,) = bench.measure(cluster, "scancel", [("loader workers", "checkpointer")], ranks=2)
     assert outcome.lost == 0, outcome.log
 
 
@@ -49,7 +49,7 @@ def test_two_ranks_with_loader_workers_save_on_scancel(cluster: Cluster, bench: 
     "event", ["time limit", "scancel", "preemption with grace", "preemption without grace"]
 )
 def test_no_step_is_lost(cluster: Cluster, bench: Any, event: str) -> None:
-    outcomes = bench.measure(cluster, event, [(script, True) for script in bench.SCRIPTS])
+    outcomes = bench.measure(cluster, event, [(script, "checkpointer") for script in bench.SCRIPTS])
     for script, outcome in zip(bench.SCRIPTS, outcomes, strict=True):
         assert outcome.is_requeued == (event != "scancel"), outcome.log
         if script != "subprocess" or event == "time limit":

@@ -92,6 +92,68 @@ def test_a_child_is_no_rank_unless_it_joins_instead_of_the_script(launch: Launch
     assert "rank 1 of a job has started this process, which is not a rank itself" in done.err
 
 
+#: Each stream is read by a worker that imports this script, and so calls ``init()`` again.
+STREAMS = """
+import torch
+import hpc_dl.torch as hvd
+
+hvd.init()
+OF_THE_IMPORT = hvd.rank()
+
+class Stream(torch.utils.data.IterableDataset):
+    def __init__(self, asks):
+        self.asks = asks
+        self.share = (hvd.rank(), hvd.size())
+
+    def __iter__(self):
+        rank, size = (hvd.rank(), hvd.size()) if self.asks else self.share
+        return iter(range(rank, 4, size))
+
+if __name__ == "__main__":
+    for context, asks in CASES:
+        loader = hvd.DataLoader(Stream(asks), None, num_workers=1, multiprocessing_context=context)
+        print(context, list(loader))
+"""
+NO_RANK = "is not a rank, so hvd.rank() is 0 and hvd.size() is 1"
+
+
+@pytest.mark.needs("torch")
+@pytest.mark.parametrize("context", [pytest.param("spawn", marks=pytest.mark.slow), "forkserver"])
+def test_a_loader_worker_that_asks_for_its_rank_warns(launch: Launch, context: str) -> None:
+    done = launch(f"CASES = [({context!r}, True)]\n{STREAMS}", options=("--timeout", 200))
+    assert done.code == 0, done.err
+    assert done.out.count(f"{context} [0, 1, 2, 3]") == 2
+    assert done.err.count(NO_RANK) == 1, done.err
+
+
+@pytest.mark.slow
+@pytest.mark.needs("torch")
+def test_loader_workers_that_know_their_rank_do_not_warn(launch: Launch) -> None:
+    cases = [("fork", True), ("spawn", False)]
+    done = launch(f"CASES = {cases}\n{STREAMS}", options=("--timeout", 200))
+    assert done.code == 0, done.err
+    expected = {f"[{r}] {context} {[r, r + 2]}" for r in (0, 1) for context, _ in cases}
+    assert set(done.out.splitlines()) == expected
+    assert NO_RANK not in done.err
+
+
+@pytest.mark.slow
+@pytest.mark.needs("torch")
+def test_the_forked_workers_of_a_child_program_do_not_warn(launch: Launch) -> None:
+    child = f"CASES = [('fork', True)]\n{STREAMS}"
+    done = launch(
+        "import subprocess\n"
+        "from hpc_dl import world\n"
+        "world.init_framework()\n"
+        f"if RANK == 0: subprocess.run([sys.executable, '-c', {child!r}], check=True)\n"
+        "world.allgather_object(0)",
+        options=("--timeout", 200),
+    )
+    assert done.code == 0, done.err
+    assert done.out == "[0] fork [0, 1, 2, 3]\n"
+    assert NO_RANK not in done.err
+
+
 def test_the_exit_of_a_forked_child_is_not_the_ranks(launch: Launch) -> None:
     done = launch(
         "if RANK == 1:\n"
