@@ -1,10 +1,12 @@
 """The communicator ``serial``: one rank, for runs without a launcher."""
 
+import os
 import sys
 
 from hpc_dl.comm.base import BaseCommunicator
 from hpc_dl.comm.kernels import scale_in_place
 from hpc_dl.comm.protocol import Array, Op
+from hpc_dl.core.launcher_env import pid_of_rank
 
 
 class SerialCommunicator(BaseCommunicator):
@@ -51,14 +53,20 @@ class ChildCommunicator(SerialCommunicator):
 
         A worker that is not forked imports the script, and so repeats a top-level ``init()``.
         """
-        data = sys.modules.get("torch.utils.data")
-        if data is None or (worker := data.get_worker_info()) is None or worker.id > 0:
+        torch = sys.modules.get("torch")
+        # rank() and size() are part of a compiled graph, and Dynamo cannot trace the rest.
+        if torch is None or torch.compiler.is_compiling():
+            return
+        worker = torch.utils.data.get_worker_info()
+        if worker is None or worker.id > 0:
             return
         import multiprocessing
 
         from hpc_dl.core.omissions import warn_of_omission
 
-        if multiprocessing.get_start_method() == "fork":  # Its parent is no rank either.
+        parent = multiprocessing.parent_process()
+        # The loader of a program that the rank has started does have a world of one rank.
+        if parent is None or parent.pid != pid_of_rank(os.environ):
             return
         message = (
             "a loader worker that starts with spawn or forkserver is not a rank, so hvd.rank() is "

@@ -65,7 +65,7 @@ def shutdown() -> None:
 def rank() -> int:
     """Return the global rank of this process, from 0 to ``size() - 1``."""
     comm = current().comm
-    if isinstance(comm, ChildCommunicator):
+    if type(comm) is ChildCommunicator:  # isinstance() is ten times slower for an abstract class.
         comm.warn_in_loader_worker()
     return comm.rank
 
@@ -74,7 +74,7 @@ def rank() -> int:
 def size() -> int:
     """Return the number of ranks (the world size)."""
     comm = current().comm
-    if isinstance(comm, ChildCommunicator):
+    if type(comm) is ChildCommunicator:
         comm.warn_in_loader_worker()
     return comm.size
 

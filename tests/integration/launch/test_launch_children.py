@@ -137,21 +137,41 @@ def test_loader_workers_that_know_their_rank_do_not_warn(launch: Launch) -> None
     assert NO_RANK not in done.err
 
 
-@pytest.mark.slow
-@pytest.mark.needs("torch")
-def test_the_forked_workers_of_a_child_program_do_not_warn(launch: Launch) -> None:
-    child = f"CASES = [('fork', True)]\n{STREAMS}"
+def run_as_child_of_rank_0(launch: Launch, folder: Path, program: str):
+    path = folder / "child.py"
+    path.write_text(program)
     done = launch(
         "import subprocess\n"
         "from hpc_dl import world\n"
         "world.init_framework()\n"
-        f"if RANK == 0: subprocess.run([sys.executable, '-c', {child!r}], check=True)\n"
+        f"if RANK == 0: subprocess.run([sys.executable, {str(path)!r}], check=True)\n"
         "world.allgather_object(0)",
         options=("--timeout", 200),
     )
     assert done.code == 0, done.err
-    assert done.out == "[0] fork [0, 1, 2, 3]\n"
+    return done
+
+
+@pytest.mark.slow
+@pytest.mark.needs("torch")
+def test_the_workers_of_a_child_program_do_not_warn(launch: Launch, tmp_path: Path) -> None:
+    cases = [("fork", True), ("spawn", True)]
+    done = run_as_child_of_rank_0(launch, tmp_path, f"CASES = {cases}\n{STREAMS}")
+    assert done.out == "[0] fork [0, 1, 2, 3]\n[0] spawn [0, 1, 2, 3]\n"
     assert NO_RANK not in done.err
+
+
+@pytest.mark.needs("torch")
+def test_a_child_program_compiles_its_rank_and_size(launch: Launch, tmp_path: Path) -> None:
+    program = (
+        "import torch, hpc_dl.torch as hvd\n"
+        "hvd.init()\n"
+        "@torch.compile(fullgraph=True, backend='eager')\n"
+        "def place(x):\n"
+        "    return x * hvd.size() + hvd.rank()\n"
+        "print(place(torch.tensor(3)).item())"
+    )
+    assert run_as_child_of_rank_0(launch, tmp_path, program).out == "[0] 3\n"
 
 
 def test_the_exit_of_a_forked_child_is_not_the_ranks(launch: Launch) -> None:
