@@ -90,7 +90,7 @@ _MPIRUN_EXIT = re.compile(
     r"(?P<number>\d+)"
 )
 #: Open MPI aborts a rank whose peer on another node has died, and mpirun may hear of that first.
-_SOCKET_CLOSED = "An error occurred in Socket closed"
+SOCKET_CLOSED = "An error occurred in Socket closed"
 _MPIRUN_ABORT = re.compile(
     r'process rank (\d+) with PID\s+\d+\s+on\s+node\s+\S+\s+calling\s+"abort"'
 )
@@ -190,7 +190,7 @@ def find_crash(code: int, first: Mapping[str, Any], log: str) -> Optional[Crash]
         if recorded is None:
             return Crash(int(exited[1]), rank, node, is_indirect=True)
     aborted = _MPIRUN_ABORT.search(log)
-    if recorded is None and aborted and _SOCKET_CLOSED in log:
+    if recorded is None and aborted and SOCKET_CLOSED in log:
         reason = (
             f"a rank was killed or has crashed. mpirun names rank {aborted[1]}, which has only "
             "lost its connection to it; srun would name the right one"

@@ -147,17 +147,49 @@ def test_an_elastic_job_evicts_a_hung_rank() -> None:
     assert actions() == [("hang", "evict")]
 
 
+#: Rank 1 fails while rank 0 waits for it. Its keeper is paused, so rank 0's status can overtake.
+OVERTAKEN = """
+import os, signal, subprocess, sys
+import numpy as np
+from hpc_dl import world
+
+world.init_framework()
+comm = world.current().comm
+comm.allreduce(np.ones(4))
+if comm.rank == 1 and "HPC_DL_STARTED_BEFORE" not in os.environ:
+    os.kill(os.getppid(), signal.SIGSTOP)
+    subprocess.Popen(["sh", "-c", f"sleep 5; kill -CONT {os.getppid()}"], start_new_session=True)
+    exec(sys.argv[1])
+comm.allreduce(np.ones(4))
+"""
+
+
+def on_hosts(hosts: Hosts, monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """Return the options that start two ranks on the first two hosts."""
+    monkeypatch.setenv("HPC_DL_SSH", str(hosts.agent))
+    options = hosts.mpirun_options()
+    place = options.index("--host")
+    given = [f"--mpirun-arg={word}" for word in (*options[:place], *options[place + 2 :])]
+    return ["-n", "2", "--hosts", "h1,h2,h3", *given]
+
+
+def test_a_device_error_counts_although_mpi_aborts_a_peer(
+    three: Hosts, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    Path("train.py").write_text(OVERTAKEN)
+    done = run(*on_hosts(three, monkeypatch), "train.py", f"raise RuntimeError({ECC!r})")
+    assert done.code == 0, done.err
+    (entry,) = read_restarts(RUN)
+    assert (entry.cause, entry.action, entry.rank) == ("device error", "restart", 1)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(("fault", "cause"), [("ecc", "device error"), ("hang", "hang")])
 def test_a_spare_host_replaces_one_that_fails_the_check(
     three: Hosts, checked: Path, monkeypatch: pytest.MonkeyPatch, fault: str, cause: str
 ) -> None:
     add_nvidia_smi(checked.parent, "h2")
-    monkeypatch.setenv("HPC_DL_SSH", str(three.agent))
-    options = three.mpirun_options()
-    place = options.index("--host")
-    given = [f"--mpirun-arg={word}" for word in (*options[:place], *options[place + 2 :])]
-    done = run("-n", 2, "--hosts", "h1,h2,h3", "--hang-timeout", 10, *given, TRAINING, fault)
+    done = run(*on_hosts(three, monkeypatch), "--hang-timeout", 10, TRAINING, fault)
     assert done.code == 0, done.err
     assert "restarting (1 of 3) without h2, on 2 ranks" in done.err
     assert "h3 begins at step 30" in done.out

@@ -33,6 +33,7 @@ from hpc_dl.launch.driver.mpirun import Mpirun, mpi_family
 from hpc_dl.launch.driver.request import Request, plan_job
 from hpc_dl.launch.driver.screen import Screen
 from hpc_dl.launch.protocol import REPORT_PREFIX, ExitReport, encode
+from hpc_dl.launch.rank.keeper import STATUS_PREFIX
 
 Environment = dict[str, str]
 Install = Callable[[str, str], None]
@@ -309,6 +310,36 @@ def test_a_lost_rank_is_named(tmp_path: Path, launcher: str, line: str, code: in
     found, message, _ = replay(tmp_path, launcher, peer + line.encode() + b"\n", 143)
     assert found == code
     assert message.startswith("rank 1 failed")
+
+
+#: Open MPI aborts rank 0, because rank 1 on another node has exited.
+ABORTED = [
+    (0, b" [h1:00000] *** An error occurred in Socket closed\n"),
+    (0, STATUS_PREFIX + b"14\n"),
+]
+RAISED = [(1, REPORT_PREFIX + encode(ExitReport(1, "KeyError: 'loss'")))]
+
+
+@pytest.mark.parametrize(
+    ("lines", "code", "message"),
+    [
+        (RAISED + ABORTED, 1, "rank 1 failed with exit code 1: KeyError: 'loss'"),
+        ([(1, STATUS_PREFIX + b"-11\n"), *ABORTED], 139, "rank 1 was killed by signal 11"),
+        (ABORTED, 14, "rank 0 failed with exit code 14: Connection closed by another rank"),
+        # Without Open MPI's message, rank 0 has crashed, and rank 1's error may follow from that.
+        (RAISED + ABORTED[1:], 14, "rank 0 ended the job with exit code 14"),
+    ],
+    ids=["exception", "crash", "unknown", "control"],
+)
+def test_a_rank_that_has_lost_its_peer_is_not_the_cause(
+    tmp_path: Path, lines: list[tuple[int, bytes]], code: int, message: str
+) -> None:
+    (tmp_path / "output").write_bytes(b"".join(b"[0,%d]<stderr>: %s" % line for line in lines))
+    command = ["sh", "-c", "trap '' ALRM; cat \"$0\" >&2; exit 14", str(tmp_path / "output")]
+    screen = Screen(io.BytesIO(), io.BytesIO(), prefix=True, colour=(False, False), terminal=False)
+    result = run_on_hosts(Job(command, os.environ, 2, 60, has_keepers=True), screen)
+    assert result.code == code
+    assert result.message.startswith(message)
 
 
 def test_peers_that_the_launcher_lets_run_are_ended(tmp_path: Path) -> None:
