@@ -40,9 +40,6 @@ from hpc_dl.launch.protocol import ExitReport
 from hpc_dl.launch.rank import keeper
 from hpc_dl.launch.restarts.diagnosis import SOCKET_CLOSED
 
-#: `explain_failure` recognizes the first words as those of an error that follows from another.
-_LOST_PEER = "Connection closed by another rank, which has exited or was killed"
-
 
 @dataclass(frozen=True)
 class Dialect:
@@ -289,7 +286,7 @@ def _advance_timer(
     """Tell the timer of failures, and send the signals that are due."""
     now = time.monotonic()
     if job.has_keepers:
-        timer.observe_exits(now, output.exit_reports, output.statuses)
+        timer.observe_exits(now, output.exit_reports, output.statuses, output.disconnected)
     elif output.has_failed_rank and not job.may_lose_ranks:
         # MPICH's mpiexec lets the peers of a failed rank run on, unless that rank has used MPI.
         timer.schedule(Step.TERMINATE, now + shutdown.timeout(job.environment))
@@ -345,6 +342,8 @@ class _TaggedOutput:
         self.exit_reports: dict[int, ExitReport] = {}
         self.statuses: dict[int, int] = {}
         self.ranks: set[int] = set()
+        #: The ranks that Open MPI aborts because a peer has exited.
+        self.disconnected: set[int] = set()
         self.mpirun_output = b""
         self.first_failure: re.Match[str] | None = None
         self.has_failed_rank = False
@@ -354,8 +353,6 @@ class _TaggedOutput:
         #: The ranks whose last line on stderr is blank and has not been shown. A rank writes a line
         #: break before its report, in case the script has left a line unfinished.
         self._blank: set[int] = set()
-        #: The ranks that Open MPI aborts because a peer has exited.
-        self._disconnected: set[int] = set()
 
     def add_line(self, text: bytes, error: bool) -> None:
         """Handle one line from mpirun, which may contain partial lines of several ranks."""
@@ -384,13 +381,9 @@ class _TaggedOutput:
     def _add_rank_line(self, rank: int, line: bytes, error: bool) -> None:
         if protocol.record_status(line, rank, self.statuses, self.exit_reports):
             self._blank.discard(rank)
-            status = self.statuses[rank]
-            if rank in self._disconnected and status > 0:
-                # Without a report, it would count as a crash, and hide the error of its peer.
-                self.exit_reports.setdefault(rank, ExitReport(status, _LOST_PEER))
             return
         if SOCKET_CLOSED.encode() in line:
-            self._disconnected.add(rank)
+            self.disconnected.add(rank)
         if line.startswith(protocol.REPORT_PREFIX):
             self._blank.discard(rank)
             # If the line is garbled, fall back to mpirun's exit code.

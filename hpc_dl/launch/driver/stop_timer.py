@@ -6,7 +6,7 @@ still there to take part in a save. Then the others get SIGTERM, and time for th
 
 import enum
 import math
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterator, Mapping
 
 from hpc_dl.core.stopping import shutdown
 from hpc_dl.core.text import plural
@@ -14,6 +14,8 @@ from hpc_dl.launch.protocol import ExitReport
 
 #: Seconds after which the user is told why a failed job has not ended yet.
 _NOTICE_DELAY = 5.0
+#: Seconds to wait for news of the rank whose exit has made MPI abort another.
+_CAUSE_TIMEOUT = 2.0
 _NOTICE = "a rank has failed; waiting for threads, exit handlers and signal handlers"
 
 
@@ -83,18 +85,37 @@ class StopTimer:
         self._due[step] = min(self._due[step], at)
 
     def observe_exits(
-        self, now: float, reports: Mapping[int, ExitReport], statuses: Mapping[int, int]
+        self,
+        now: float,
+        reports: Mapping[int, ExitReport],
+        statuses: Mapping[int, int],
+        disconnected: Container[int] = (),
     ) -> None:
-        """Follow ranks with keepers, given all reports and exit statuses in order of arrival."""
+        """Follow ranks with keepers, given all reports and exit statuses in order of arrival.
+
+        MPI has aborted the ranks in ``disconnected`` because a peer had exited. They count as the
+        cause only if nothing is known of that peer.
+        """
         self.running = self._size - len(statuses)
         if Step.TERMINATE_PEERS not in self.taken:
             awaited = [rank for rank, report in reports.items() if report.code]
-            abnormal = [(rank, status) for rank, status in statuses.items() if status]
+            abnormal = []
+            aborted = []
+            for rank, status in statuses.items():
+                if status and rank in disconnected and rank not in reports:
+                    aborted.append((rank, status))
+                elif status:
+                    abnormal.append((rank, status))
             crashes = [entry for entry in abnormal if entry[0] not in reports]
+            self.crash = None
             # A peer's "connection closed" can overtake the status of the crash that caused it.
             if crashes and crashes[0] == abnormal[0]:
                 self.crash = crashes[0]
             if not (awaited or crashes):
+                if aborted:
+                    self.crash = aborted[0]
+                    self.schedule(Step.TERMINATE_PEERS, now + _CAUSE_TIMEOUT)
+                    return
                 # A rank that aborts after its script has ended is no reason to disturb the others.
                 if not (abnormal and len(reports) == self._size):
                     return

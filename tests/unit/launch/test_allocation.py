@@ -6,6 +6,7 @@ The schedulers' programs are stand-ins here. tests/cluster/test_allocation.py us
 import io
 import json
 import os
+import signal
 import socket
 import struct
 import subprocess
@@ -29,9 +30,11 @@ from hpc_dl.launch.driver.allocation import (
 )
 from hpc_dl.launch.driver.hosts import host_options, run_on_hosts, shared_variables, with_host_file
 from hpc_dl.launch.driver.job import Job
+from hpc_dl.launch.driver.job_result import JobResult
 from hpc_dl.launch.driver.mpirun import Mpirun, mpi_family
 from hpc_dl.launch.driver.request import Request, plan_job
 from hpc_dl.launch.driver.screen import Screen
+from hpc_dl.launch.driver.stop_timer import Step, StopTimer
 from hpc_dl.launch.protocol import REPORT_PREFIX, ExitReport, encode
 from hpc_dl.launch.rank.keeper import STATUS_PREFIX
 
@@ -312,34 +315,58 @@ def test_a_lost_rank_is_named(tmp_path: Path, launcher: str, line: str, code: in
     assert message.startswith("rank 1 failed")
 
 
+def replay_keepers(folder: Path, lines: list[tuple[int, bytes]], last: bytes = b"") -> JobResult:
+    """Return the result of a job whose mpirun prints the ranks' lines, and then its own."""
+    tagged = b"".join(b"[0,%d]<stderr>: %s" % line for line in lines)
+    (folder / "output").write_bytes(tagged + last)
+    command = ["sh", "-c", "trap '' ALRM; cat \"$0\" >&2; exit 14", str(folder / "output")]
+    screen = Screen(io.BytesIO(), io.BytesIO(), prefix=True, colour=(False, False), terminal=False)
+    return run_on_hosts(Job(command, os.environ, 2, 60, has_keepers=True), screen)
+
+
 #: Open MPI aborts rank 0, because rank 1 on another node has exited.
 ABORTED = [
     (0, b" [h1:00000] *** An error occurred in Socket closed\n"),
     (0, STATUS_PREFIX + b"14\n"),
 ]
 RAISED = [(1, REPORT_PREFIX + encode(ExitReport(1, "KeyError: 'loss'")))]
+CRASHED = [(1, STATUS_PREFIX + b"-11\n")]
 
 
 @pytest.mark.parametrize(
     ("lines", "code", "message"),
     [
         (RAISED + ABORTED, 1, "rank 1 failed with exit code 1: KeyError: 'loss'"),
-        ([(1, STATUS_PREFIX + b"-11\n"), *ABORTED], 139, "rank 1 was killed by signal 11"),
-        (ABORTED, 14, "rank 0 failed with exit code 14: Connection closed by another rank"),
+        (ABORTED + RAISED, 1, "rank 1 failed with exit code 1: KeyError: 'loss'"),
+        (CRASHED + ABORTED, 139, "rank 1 was killed by signal 11"),
+        (ABORTED + CRASHED, 139, "rank 1 was killed by signal 11"),
         # Without Open MPI's message, rank 0 has crashed, and rank 1's error may follow from that.
         (RAISED + ABORTED[1:], 14, "rank 0 ended the job with exit code 14"),
     ],
-    ids=["exception", "crash", "unknown", "control"],
+    ids=["exception", "late exception", "crash", "late crash", "control"],
 )
 def test_a_rank_that_has_lost_its_peer_is_not_the_cause(
     tmp_path: Path, lines: list[tuple[int, bytes]], code: int, message: str
 ) -> None:
-    (tmp_path / "output").write_bytes(b"".join(b"[0,%d]<stderr>: %s" % line for line in lines))
-    command = ["sh", "-c", "trap '' ALRM; cat \"$0\" >&2; exit 14", str(tmp_path / "output")]
-    screen = Screen(io.BytesIO(), io.BytesIO(), prefix=True, colour=(False, False), terminal=False)
-    result = run_on_hosts(Job(command, os.environ, 2, 60, has_keepers=True), screen)
+    result = replay_keepers(tmp_path, lines)
     assert result.code == code
     assert result.message.startswith(message)
+
+
+def test_mpirun_names_the_lost_node_of_a_peer_that_reports_nothing(tmp_path: Path) -> None:
+    lost = "PRTE has lost communication with a remote daemon on node h2"
+    result = replay_keepers(tmp_path, ABORTED, lost.encode() + b"\n")
+    assert (result.code, result.mpirun_output) == (14, lost)
+
+
+def test_the_timer_waits_briefly_for_the_peer_of_an_aborted_rank() -> None:
+    timer = StopTimer(3, 30.0, 0.0, 1.0, print)
+    timer.observe_exits(0.0, {}, {0: 14}, {0})
+    assert not list(timer.due_steps(0.0))
+    assert list(timer.due_steps(3.0)) == [Step.TERMINATE_PEERS]
+    # A rank that the launcher has terminated is not the cause either.
+    timer.observe_exits(3.0, {}, {0: 14, 2: -signal.SIGTERM}, {0})
+    assert timer.crash == (0, 14)
 
 
 def test_peers_that_the_launcher_lets_run_are_ended(tmp_path: Path) -> None:
