@@ -159,7 +159,7 @@ comm.allreduce(np.ones(4))
 if comm.rank == 1 and "HPC_DL_STARTED_BEFORE" not in os.environ:
     os.kill(os.getppid(), signal.SIGSTOP)
     subprocess.Popen(["sh", "-c", f"sleep 5; kill -CONT {os.getppid()}"], start_new_session=True)
-    exec(sys.argv[1])
+    raise RuntimeError(sys.argv[1])
 comm.allreduce(np.ones(4))
 """
 
@@ -177,7 +177,7 @@ def test_a_device_error_counts_although_mpi_aborts_a_peer(
     three: Hosts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     Path("train.py").write_text(OVERTAKEN)
-    done = run(*on_hosts(three, monkeypatch), "train.py", f"raise RuntimeError({ECC!r})")
+    done = run(*on_hosts(three, monkeypatch), "train.py", ECC)
     assert done.code == 0, done.err
     (entry,) = read_restarts(RUN)
     assert (entry.cause, entry.action, entry.rank) == ("device error", "restart", 1)
