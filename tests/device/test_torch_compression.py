@@ -21,6 +21,7 @@ from hpc_dl.comm.torch.devices import DeviceCollectives
 from hpc_dl.compress import Auto, Limits, Unit, make, policy_of, unchecked
 from hpc_dl.compress.chunked_topk import ChunkedTopK
 from hpc_dl.compress.device import _warn_once
+from hpc_dl.compress.registry import BUILT_IN
 from hpc_dl.sync import step_end as step_meter
 from hpc_dl.sync.auto import choose, measure
 from hpc_dl.sync.auto.links import measure_links
@@ -383,6 +384,46 @@ def test_auto_compresses_on_a_slow_link(hook, device, link, host_collectives):
     after = training.take([11]).state.traffic()
     assert 0 < after.bytes_sent - before.bytes_sent < (after.bytes_dense - before.bytes_dense) / 3
     assert "_alltoall" not in host_collectives
+
+
+@pytest.mark.parametrize(
+    ("chosen", "ratio", "hook"),
+    [
+        *(("none", 1, False), ("bf16", 2, False), ("int8", 4, False)),
+        *(("eden", 20, False), ("eden", 20, True)),
+        pytest.param("none", 1, True, marks=pytest.mark.slow),
+        pytest.param("bf16", 2, True, marks=pytest.mark.slow),
+        pytest.param("int8", 4, True, marks=pytest.mark.slow),
+    ],
+)
+def test_auto_with_adam_times_all_candidates_and_trains_on_with_each(
+    chosen, ratio, hook, device, link, monkeypatch
+):
+    offered = []
+
+    def best(predictions, gain):
+        offered.append(tuple(p.name for p in predictions))
+        return predictions[offered[-1].index(chosen)]
+
+    monkeypatch.setattr(choose, "best", best)
+    monkeypatch.setattr(choose.Chooser, "_untimed_cast", lambda self, step: None)
+    monkeypatch.setattr(measure, "REPEATS", 1)
+    training = Training(Auto(steps=1), device, hook, torch.optim.AdamW, shapes=[(128, 128)])
+    steps = 4 + make(chosen).warmup
+    before = training.take(range(steps)).state.traffic()
+    assert offered == [Auto().candidates] * (1 if chosen == "none" else 2)
+    after = training.take([steps]).state.traffic()
+    sent = after.bytes_sent - before.bytes_sent
+    assert (after.bytes_dense - before.bytes_dense) / sent == pytest.approx(ratio, rel=0.2)
+    assert equal_on_all_ranks(training.net)
+    assert training.net.weights[0].isfinite().all()
+
+
+@pytest.mark.parametrize("resident", [False, True])
+def test_auto_can_time_every_compressor_on_a_device(resident, device):
+    for name in BUILT_IN.keys() - {"none"}:
+        cost = measure.measure_work(make(name), 4, 4096, device, runs=1, resident=resident)
+        assert sum(call.nbytes for call in cost.calls) > 0, name
 
 
 def test_links_are_probed_on_the_path_of_the_gradients(device, link):

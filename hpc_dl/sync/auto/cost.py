@@ -269,13 +269,19 @@ class SimulatedCommunicator(BaseCommunicator):
 
     def _allreduce(self, flat: Array, op: Op, scale: float) -> None:
         self._record("allreduce", [flat])
-        factor = round(scale * self.size, 9) if op is Op.SUM else scale
+        factor = self._factor(op, scale)
         if factor != 1:
             flat *= flat.dtype.type(factor)
 
     def _allreduce_device(self, x: Any, op: Op, scale: float) -> None:
         self._record("allreduce", [x])
-        x *= scale * self.size if op is Op.SUM else scale
+        factor = self._factor(op, scale)
+        if factor != 1:
+            x *= factor if x.is_floating_point() else int(factor)
+
+    def _factor(self, op: Op, scale: float) -> float:
+        """Return the factor by which an all-reduce changes values that are equal on all ranks."""
+        return round(scale * self.size, 9) if op is Op.SUM else scale
 
     def _allgather(self, x: Array) -> list[Array]:
         self._record("allgather", [x])
