@@ -15,7 +15,8 @@ import hpc_dl
 
 pytestmark = pytest.mark.system
 
-GOLDEN = json.loads((Path(__file__).parents[1] / "golden" / "public_names.json").read_text())
+GOLDEN_FOLDER = Path(__file__).parents[1] / "golden"
+GOLDEN = json.loads((GOLDEN_FOLDER / "public_names.json").read_text())
 
 #: Public in Horovod's modules, and not offered: elastic jobs, and what is meant for itself.
 LEFT_OUT = {
@@ -44,6 +45,41 @@ def _declared(adapter: str) -> list[str]:
 def test_names_are_those_listed(adapter: str) -> None:
     """A new name, or one that is gone, is a decision: change tests/golden with it."""
     assert _declared(adapter) == sorted(GOLDEN[adapter])
+
+
+_KERAS = ["", ".callbacks", ".layers", ".losses", ".metrics", ".models", ".optimizers", ".utils"]
+#: The modules from which the scripts of each adapter import names.
+FRAMEWORK_MODULES = {
+    "torch": [
+        f"torch{name}"
+        for name in ("", ".amp", ".distributed", ".nn", ".nn.parallel", ".optim", ".utils.data")
+    ],
+    "tensorflow": ["tensorflow", "tensorflow.data", *(f"keras{name}" for name in _KERAS)],
+    "keras": [f"keras{name}" for name in _KERAS],
+}
+
+
+def _hidden_names(adapter: str, names: list[str]) -> list[str]:
+    """Return the framework's names that a star import of ``names`` would hide."""
+    return [
+        f"{module}.{name}"
+        for name in names  # Without a name, no framework is imported.
+        for module in FRAMEWORK_MODULES[adapter]
+        if name in dir(importlib.import_module(module))
+    ]
+
+
+@pytest.mark.parametrize("adapter", sorted(FRAMEWORK_MODULES))
+def test_a_new_name_hides_none_of_the_framework(adapter: str) -> None:
+    """Released names stay in ``__all__``, since programs rely on their star import."""
+    released = json.loads((GOLDEN_FOLDER / "api_0.5.0.json").read_text())["names"]
+    new = [name for name in _declared(adapter) if f"hpc_dl.{adapter}:{name}" not in released]
+    assert _hidden_names(adapter, new) == []
+
+
+def test_the_check_would_have_found_the_data_loader() -> None:
+    require("torch")
+    assert _hidden_names("torch", ["DataLoader", "allreduce"]) == ["torch.utils.data.DataLoader"]
 
 
 PROBE = """
