@@ -29,7 +29,7 @@ VARIANTS: dict[str, dict[str, Any] | None] = {
     "DDP": None,
     "hpc_dl": {},
     "hpc_dl int8": {"compression": "int8"},
-    "hpc_dl eden": {"compression": "eden"},
+    "hpc_dl eden": {"compression": "eden:warmup=0"},  # as after the warm-up
     "hpc_dl ZeRO-2": {"shard": "gradients"},
 }
 

@@ -32,6 +32,7 @@ import numpy as np
 import printing
 
 from hpc_dl.compress import Auto, names, policy_of
+from hpc_dl.compress.policy import without_default_warmups
 from hpc_dl.launch.driver.request import Request, launch
 from hpc_dl.testing.hosts import Hosts
 
@@ -95,7 +96,9 @@ def ours(peer: str, side: int) -> tuple[Callable[[], None], Callable[[], float]]
     model = network(side)
     if peer == ALONE:
         return stepper(model, torch.optim.SGD(model.parameters(), lr=1e-4)), lambda: 0.0
-    compression = Auto(steps=AUTO_STEPS) if peer == "auto" else unchecked(peer)
+    compression = (
+        Auto(steps=AUTO_STEPS) if peer == "auto" else without_default_warmups(unchecked(peer))
+    )
     optimizer = hvd.DistributedOptimizer(
         torch.optim.SGD(model.parameters(), lr=1e-4),
         named_parameters=model.named_parameters(),
@@ -130,7 +133,8 @@ def ddp(peer: str, side: int) -> tuple[Callable[[], None], Callable[[], float]]:
 
     if peer.startswith(HOOK):
         model = DistributedDataParallel(network(side))
-        own, hook = hvd.comm_hook(peer.removeprefix(HOOK), guard=False)
+        policy = without_default_warmups(policy_of(peer.removeprefix(HOOK)))
+        own, hook = hvd.comm_hook(policy, guard=False)
         model.register_comm_hook(own, hook)
         optimizer = torch.optim.SGD(model.parameters(), lr=1e-4)
         return stepper(model, optimizer), lambda: own.traffic().bytes_sent

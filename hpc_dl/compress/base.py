@@ -147,6 +147,8 @@ class Compressor(ABC):
     """
     owns_momentum: ClassVar[bool] = False
     """Whether its residual is a momentum, so that the optimizer must have none."""
+    default_warmup: ClassVar[int] = 0
+    """The number of initial steps that are sent uncompressed, unless ``warmup=`` is given."""
     point_to_point: ClassVar[bool] = False
     """Whether a single rank can decode another's encoding.
 

@@ -51,6 +51,8 @@ _BFLOAT16_NAN = 0x7FC0
 class Eden(Codec):
     """Unbiased quantization of randomly rotated blocks, in two phases.
 
+    The first 100 steps are sent uncompressed, unless the scheme has a ``warmup`` of its own.
+
     Args:
         bits: Bits per value with which each rank sends its gradient: 1, 2 or 4.
         average_bits: Bits per value with which the average is sent back: 1, 2 or 4. Its error does
@@ -63,6 +65,9 @@ class Eden(Codec):
     name: ClassVar[str] = "eden"
     summary: ClassVar[str] = "one or two unbiased bits, after a random rotation"
     needs_feedback: ClassVar[bool] = True
+    # The rotation spreads the error of the first, large gradients over their blocks. Adam's second
+    # moment would remember that noise for 1 / (1 - beta2) steps, and shorten all of them.
+    default_warmup: ClassVar[int] = 100
     point_to_point: ClassVar[bool] = False
     device_kernels: ClassVar[str] = "eden.DeviceEden"
 

@@ -16,7 +16,7 @@ from numpy.typing import DTypeLike
 
 from hpc_dl.compress.base import Compressor
 from hpc_dl.compress.casts import Cast, NoCompression
-from hpc_dl.compress.scheme import Scheme, scheme_of
+from hpc_dl.compress.scheme import DefaultWarmup, Scheme, scheme_of
 from hpc_dl.core.arrays import is_bfloat16
 from hpc_dl.core.compiled_names import uncompiled_name
 from hpc_dl.errors import OptionError
@@ -362,6 +362,22 @@ def _scheme(compression: Any) -> Scheme:
     )
 
 
+def map_default_warmups(policy: Policy, function: Callable[[int], int]) -> Policy:
+    """Return a policy in which ``function`` has replaced each warm-up that was not given."""
+    rules = []
+    for rule in policy.rules:
+        scheme = rule.scheme
+        if isinstance(scheme.warmup, DefaultWarmup):
+            scheme = scheme._replace(warmup=function(scheme.warmup))
+        rules.append(rule._replace(scheme=scheme))
+    return policy._replace(rules=tuple(rules))
+
+
+def without_default_warmups(policy: Policy) -> Policy:
+    """Return a policy that has only the warm-ups that the user has given."""
+    return map_default_warmups(policy, lambda steps: 0)
+
+
 def shared_momentum(compression: SchemeSpec, beta: float, freeze_step: int) -> Policy:
     """Return the policy of 1-bit Adam and 1-bit LAMB, which average momentum after a warm-up.
 
@@ -387,7 +403,8 @@ def shared_momentum(compression: SchemeSpec, beta: float, freeze_step: int) -> P
             "momentum; give a compressor such as 'onebit'"
         )
     rule = only("*", compression, min_bytes=0, min_ndim=0)
-    if rule.scheme.warmup not in (0, freeze_step):
+    is_given = not isinstance(rule.scheme.warmup, DefaultWarmup)
+    if is_given and rule.scheme.warmup not in (0, freeze_step):
         raise OptionError(
             f"warmup={rule.scheme.warmup} and freeze_step={freeze_step} both set the number of "
             "uncompressed steps; give freeze_step only"

@@ -60,7 +60,7 @@ REQUIRED = _Required("required")
 SCHEME_OPTIONS = {
     "error_feedback": "fp32, bf16, int8 or off: keep the compression error, stored in this type",
     "momentum": "apply momentum before compression; the optimizer must have none",
-    "warmup": "number of initial steps in which gradients are sent uncompressed",
+    "warmup": "number of initial steps that are sent uncompressed; by default 100 for eden",
 }
 
 

@@ -15,6 +15,10 @@ from hpc_dl.errors import OptionError
 RESIDUALS = ("fp32", "bf16", "int8", "off")
 
 
+class DefaultWarmup(int):
+    """A warm-up that the user has not given; it yields to ``freeze_step`` and to a loaded state."""
+
+
 class Scheme(NamedTuple):
     """A compressor together with its error feedback, momentum correction and warmup."""
 
@@ -58,10 +62,12 @@ def _option_names(compressor: object) -> list[str]:
 
 
 def scheme_of(inner: Compressible) -> Scheme:
-    """Wrap a compressor in a scheme, with error feedback if it needs that."""
+    """Wrap a compressor in a scheme, with the error feedback and the warm-up that it needs."""
     if isinstance(inner, Scheme):
         return inner
-    return Scheme(inner, "fp32" if inner.needs_feedback else "off", inner.default_momentum)
+    residual = "fp32" if inner.needs_feedback else "off"
+    steps = DefaultWarmup(inner.default_warmup) if inner.default_warmup else 0
+    return Scheme(inner, residual, inner.default_momentum, steps)
 
 
 def error_feedback(inner: Compressible, residual: str = "fp32") -> Scheme:
@@ -109,6 +115,8 @@ def momentum_correction(inner: Compressible, momentum: float = 0.9) -> Scheme:
 
 def warmup(inner: Compressible, steps: int) -> Scheme:
     """Send gradients uncompressed for the first ``steps`` steps.
+
+    This replaces the compressor's default, which is 100 for ``eden`` and 0 for the others.
 
     Raises:
         OptionError: ``steps`` is negative.

@@ -4,6 +4,7 @@ A rank that has run out of batches takes part with weight 0 until all have. All 
 the same round.
 """
 
+import math
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -14,6 +15,8 @@ from hpc_dl.comm import Op
 from hpc_dl.comm.elastic.communicator import members_of
 from hpc_dl.comm.protocol import Array
 from hpc_dl.compress import Policy
+from hpc_dl.compress.policy import map_default_warmups
+from hpc_dl.compress.scheme import DefaultWarmup
 from hpc_dl.core.arrays import BucketLayout, Parameter
 from hpc_dl.errors import OptionError
 from hpc_dl.strategies import flat
@@ -60,17 +63,20 @@ class WeightedAverage:
     the host, so a round does not wait for an accelerator.
     """
 
-    def __init__(self, setting: Setting, order: Sequence[int] | None = None):
+    def __init__(self, setting: Setting, order: Sequence[int] | None = None, every: int = 1):
         """Create the average. Collective: every rank must call it.
 
         Args:
             order: The indices of the parameters in sending order. Defaults to the model's order.
                 With ``run``, it may be a subset.
+            every: The number of steps per round.
         """
         model, group = setting.model, setting.group
         self._group, self.comm, self._segments = group, group.comm, model.unit.segments
         check_policy(setting.policy)
-        self._reducers = ReducerCache(group, setting.label, Op.AVERAGE, policy=setting.policy)
+        # A reducer counts rounds, of which a hundred may be the whole run.
+        policy = map_default_warmups(setting.policy, lambda n: DefaultWarmup(math.ceil(n / every)))
+        self._reducers = ReducerCache(group, setting.label, Op.AVERAGE, policy=policy)
         self._dtype, self._device = np.dtype(model.dtype), flat.device_of(model)
         self._has_residuals = not setting.policy.is_dense_or_cast
         self._order = range(len(self._segments)) if order is None else order

@@ -190,7 +190,7 @@ class OuterRunner(GlobalModelRunner):
         if momentum:
             self._velocity = flat.zeros(len(self.common), self.model.dtype, self._device)
         self._fragments = [
-            _Fragment(numbers, WeightedAverage(setting, numbers))
+            _Fragment(numbers, WeightedAverage(setting, numbers, options.every))
             for numbers in divide_into_fragments(flat.full_sizes(self.model), options.fragments)
         ]
         self._phase = 0

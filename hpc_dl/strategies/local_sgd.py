@@ -80,7 +80,7 @@ class PostLocal(LocalSgd):
 
 class _LocalSgd(Periodic):
     def __init__(self, setting: Setting, options: LocalSgd):
-        super().__init__(setting)
+        super().__init__(setting, options.every)
         self._options = options
 
     def due(self, steps: int) -> bool:
@@ -204,7 +204,7 @@ class FedAvg(Strategy):
 
 class _FedAvg(Periodic):
     def __init__(self, setting: Setting, options: FedAvg):
-        super().__init__(setting)
+        super().__init__(setting, options.every)
         self._options = options
         self._round_start = time.monotonic()
 
@@ -253,7 +253,7 @@ class Easgd(Strategy):
 
 class _Easgd(Periodic):
     def __init__(self, setting: Setting, options: Easgd):
-        super().__init__(setting)
+        super().__init__(setting, options.every)
         self._options = options
 
     def due(self, steps: int) -> bool:

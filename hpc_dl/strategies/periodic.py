@@ -87,14 +87,19 @@ class GlobalModelRunner(StrategyRunner):
 class Periodic(GlobalModelRunner):
     """Base class of runners that periodically average weight updates, weighted by samples."""
 
-    def __init__(self, setting: Setting):
-        """Start from the current weights, which are identical on all ranks."""
+    def __init__(self, setting: Setting, every: int = 1):
+        """Start from the current weights, which are identical on all ranks.
+
+        Args:
+            every: The usual number of steps per round, which converts a compressor's default
+                warm-up to rounds.
+        """
         super().__init__(setting)
         self._comm = setting.group.comm
         self.local_steps = 0
         """The number of steps since the last round."""
         self._samples = 0.0
-        self._average = WeightedAverage(setting)
+        self._average = WeightedAverage(setting, every=every)
 
     @property
     def size(self) -> int:

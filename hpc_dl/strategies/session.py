@@ -14,6 +14,7 @@ from hpc_dl.comm.base import BaseCommunicator, warn_once
 from hpc_dl.comm.protocol import Array, FaultTolerant, stays_alone
 from hpc_dl.compress import Policy
 from hpc_dl.compress.compatibility import check_error_feedback, family_of
+from hpc_dl.compress.policy import without_default_warmups
 from hpc_dl.core.launcher_env import REHEARSAL
 from hpc_dl.core.text import list_ranks
 from hpc_dl.errors import MismatchError, OptionError, UnsupportedError
@@ -130,7 +131,9 @@ class StrategySession:
     @property
     def _description(self) -> str:
         """The description that a checkpoint must match for the strategy to resume from it."""
-        comm, compression = self._group.comm, self._policy.describe() or "none"
+        comm = self._group.comm
+        # A default warm-up is part of the compression state.
+        compression = without_default_warmups(self._policy).describe() or "none"
         on_servers = self.strategy.optimizer is not Place.WORKER
         servers = ", servers of its own" if on_servers and isinstance(comm, FaultTolerant) else ""
         # Checkpoints store this text, so its wording must not change.

@@ -9,6 +9,7 @@ from hpc_dl.comm import Communicator, Op
 from hpc_dl.comm.base import warn_once
 from hpc_dl.compress import Array, Limits, Scheme, Segment, Unit
 from hpc_dl.compress.casts import Cast
+from hpc_dl.compress.scheme import DefaultWarmup
 from hpc_dl.core.arrays import Bucket, BucketLayout, bfloat16
 from hpc_dl.errors import OptionError
 from hpc_dl.sync.compression_guard import CompressionGuard
@@ -19,7 +20,7 @@ from hpc_dl.sync.exchange.hierarchical import (
     supports_hierarchy,
 )
 from hpc_dl.sync.exchange.two_phase import ShardedExchange
-from hpc_dl.sync.rank_state import RESHARDED, Clock, Saved, describe_mismatch
+from hpc_dl.sync.rank_state import RESHARDED, WARMUP_KEY, Clock, Saved, describe_mismatch
 
 _LIMITS = Limits()
 
@@ -40,7 +41,7 @@ class Snapshot(NamedTuple):
         for exchange, clones in self.clones.values():
             if wanted := _segments(exchange, self.names if names is None else names):
                 arrays = exchange.arrays_of(clones)
-                saved |= _by_parameter(arrays, exchange.unit, wanted, self.step, self.guard)
+                saved |= _by_parameter(arrays, exchange, wanted, self.step, self.guard)
         return saved
 
 
@@ -129,10 +130,12 @@ class BucketCompression:
         }
 
     def position(self) -> str:
-        """Describe the step and the guard's suspensions, which must be equal on all ranks."""
+        """Describe the step, the suspensions and the warm-up, which must be equal on all ranks."""
         step = self._step if self._clock is None else self._clock()
         until, suspensions, _ = self.guard.state().astype(np.int64).tolist()
-        return f"step {step}, suspended {suspensions} times, until step {until}"
+        position = f"step {step}, suspended {suspensions} times, until step {until}"
+        warmup = max((exchange.scheme.warmup for exchange in self._exchanges.values()), default=0)
+        return f"{position}, in a warm-up of {warmup} steps" if step < warmup else position
 
     @property
     def can_reduce_zeros(self) -> bool:
@@ -156,7 +159,7 @@ class BucketCompression:
         for exchange in self._exchanges.values():
             if wanted := _segments(exchange, names):
                 arrays, guard = exchange.arrays(), self.guard.state()
-                saved |= _by_parameter(arrays, exchange.unit, wanted, self._step, guard)
+                saved |= _by_parameter(arrays, exchange, wanted, self._step, guard)
         return saved
 
     def snapshot(self, names: Collection[str] | None = None) -> Snapshot:
@@ -226,7 +229,8 @@ class BucketCompression:
     def load_state_dict(self, saved: Saved) -> None:
         """Load the result of ``state_dict`` or ``reshard``.
 
-        If the step numbers in ``saved`` and in this object differ, the highest is kept.
+        If the step numbers in ``saved`` and in this object differ, the highest is kept. A saved
+        warm-up replaces a default one.
         """
         for exchange in self._exchanges.values():
             if not any(segment.name in saved for segment in exchange.unit.segments):
@@ -239,6 +243,9 @@ class BucketCompression:
                         self._step = max(self._step, int(value))
                     elif key == "guard":
                         self.guard.load(value)
+                    elif key == WARMUP_KEY:
+                        if isinstance(exchange.scheme.warmup, DefaultWarmup):
+                            exchange.set_warmup(DefaultWarmup(value))
                     elif key not in arrays:
                         continue  # It belongs to another compressor, or to another bucket.
                     elif key.startswith("state."):
@@ -260,7 +267,11 @@ def _segments(exchange: Exchange, names: Collection[str] | None) -> list[Segment
 
 
 def _by_parameter(
-    arrays: Mapping[str, Array], unit: Unit, wanted: Sequence[Segment], step: int, guard: Array
+    arrays: Mapping[str, Array],
+    exchange: Exchange,
+    wanted: Sequence[Segment],
+    step: int,
+    guard: Array,
 ) -> Saved:
     """Split the arrays of an exchange into the states of some of its parameters."""
     saved: Saved = {}
@@ -268,13 +279,15 @@ def _by_parameter(
         state = {
             key: value[segment.offset : segment.stop].copy()
             for key, value in arrays.items()
-            if not key.startswith("state.") and value.size == unit.size
+            if not key.startswith("state.") and value.size == exchange.unit.size
         }
         state |= {
             key: value
             for key, value in arrays.items()
             if key.startswith("state.") and key.endswith(f".{segment.name}")
         }
+        if exchange.scheme.compressor.default_warmup:
+            state[WARMUP_KEY] = np.array(exchange.scheme.warmup, np.int64)
         saved[segment.name] = state | {"step": np.array(step, np.int64), "guard": guard.copy()}
     return saved
 

@@ -20,7 +20,13 @@ from hpc_dl.compress import Policy, Scheme, Sparsifier, Unit
 from hpc_dl.core.arrays import Parameter, from_host
 from hpc_dl.errors import OptionError
 from hpc_dl.sync import Reducer, Saved, Traffic
-from hpc_dl.sync.rank_state import CHOICE_KEY, RESHARDED, describe_mismatch
+from hpc_dl.sync.rank_state import (
+    CHOICE_KEY,
+    RESHARDED,
+    WARMUP_KEY,
+    describe_mismatch,
+    with_stored_warmups,
+)
 from hpc_dl.sync.reducer import report_loss
 from hpc_dl.sync.selector import CompressionSelector
 from hpc_dl.sync.traffic import sum_traffic
@@ -35,7 +41,7 @@ if TYPE_CHECKING:
 #: The state of one parameter.
 State = dict[str, Array]
 #: Entries that are the same for all parameters.
-COMMON_KEYS = ("step", "guard", RESHARDED)
+COMMON_KEYS = ("step", "guard", WARMUP_KEY, RESHARDED)
 #: Entries that keep their meaning under another compression scheme.
 _PORTABLE_KEYS = ("residual", *COMMON_KEYS)
 #: Entries that have one value per element of the parameter.
@@ -313,6 +319,7 @@ class OptimizerCompression:
             if mismatch := find_size_mismatch(saved, reducer):
                 self.reject_state(mismatch)
                 return
+        saved = with_stored_warmups(saved)
         self.selector.load_state_dict(saved)
         self._unattached = {name: state for name, state in saved.items() if name != CHOICE_KEY}
         has_steps = any("step" in state for state in saved.values())

@@ -18,6 +18,8 @@ Saved = dict[str, dict[str, Array]]
 RESHARDED = "resharded"
 #: The entry of a state that holds the choice; no parameter has this name.
 CHOICE_KEY = "compression=auto"
+#: The entry of a parameter's state that holds its warm-up, if its compressor has one by default.
+WARMUP_KEY = "warmup"
 #: Returns the optimizer's current step number, which is the same on all ranks.
 Clock = Callable[[], int]
 
@@ -28,6 +30,16 @@ def describe_mismatch(name: str, key: str, value: Array, size: int) -> str:
         f"compression state of {name!r}: {key} has {value.size} values, the parameter has {size}; "
         "load the state of the same model"
     )
+
+
+def with_stored_warmups(saved: Saved) -> Saved:
+    """Give a warm-up of 0 to the states that ``eden`` saved in 0.5.0, which had none by default.
+
+    Only ``eden`` has magnitudes. A run that switches to it from another compressor keeps the
+    default warm-up.
+    """
+    none = {WARMUP_KEY: np.array(0, np.int64)}
+    return {name: none | state if "magnitudes" in state else state for name, state in saved.items()}
 
 
 def reshard(states: Sequence[Saved], *, op: Op = Op.AVERAGE, size: int | None = None) -> Saved:

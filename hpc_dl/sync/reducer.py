@@ -26,7 +26,7 @@ from hpc_dl.core.arrays.gpus import DeviceTimer
 from hpc_dl.errors import OptionError, RanksJoinedError
 from hpc_dl.former_names import renamed_keywords
 from hpc_dl.sync.ordered_calls import OrderedCalls
-from hpc_dl.sync.rank_state import Clock, Saved
+from hpc_dl.sync.rank_state import Clock, Saved, with_stored_warmups
 from hpc_dl.sync.traffic import Traffic, allreduce_bytes
 from hpc_dl.world.group import as_elastic
 
@@ -399,7 +399,7 @@ def load_state(reducers: Iterable[Reducer], saved: Saved) -> None:
     """Load a compression state that ``state_of`` returned."""
     for reducer in reducers:
         if reducer.compression is not None:
-            reducer.compression.load_state_dict(saved)
+            reducer.compression.load_state_dict(with_stored_warmups(saved))
 
 
 def report_loss(reducers: Iterable[Reducer], loss: float) -> None:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from hpc_dl.compress import Policy, policy_of
-from hpc_dl.compress.policy import DEFAULT_CANDIDATES, FORMER_CANDIDATES
+from hpc_dl.compress.policy import DEFAULT_CANDIDATES, FORMER_CANDIDATES, without_default_warmups
 from hpc_dl.core.arrays import Parameter
 from hpc_dl.errors import MismatchError
 from hpc_dl.sync.rank_state import CHOICE_KEY, Saved
@@ -38,7 +38,10 @@ class CompressionSelector:
             specs = tuple(policy.auto.candidates)
             if specs in (DEFAULT_CANDIDATES, DEFAULT_CANDIDATES[:-1]):  # with or without eden
                 specs += FORMER_CANDIDATES
-            self._candidates = {_spec(p): p for p in map(policy_of, specs)}
+            policies = [policy_of(spec) for spec in specs]
+            # A choice has no warm-up if 0.5.0 stored it, or if `auto` has returned to it.
+            policies += [without_default_warmups(policy) for policy in policies]
+            self._candidates = {_spec(policy): policy for policy in policies}
 
     @property
     def automatic(self) -> bool:
@@ -49,6 +52,11 @@ class CompressionSelector:
     def deciding(self) -> bool:
         """Whether ``auto`` is still measuring steps, to make or revise its choice."""
         return self._chooser is not None
+
+    @property
+    def is_timing(self) -> bool:
+        """Whether ``auto`` needs the times of this step; it ignores those of a warm-up."""
+        return self._chooser is not None and not self._chooser.is_warming_up
 
     def note_gradient(self, when: float | None = None) -> None:
         """Record that a gradient is ready, now or at the ``time.perf_counter`` value ``when``."""

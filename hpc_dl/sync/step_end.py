@@ -98,14 +98,19 @@ class StepEnd:
     def note_gradient(self, device: Any) -> None:
         """Record that a gradient on ``device`` is ready; None stands for the host."""
         if self.is_measuring:
-            self._meter = self._meter or StepMeter(device)
+            self._meter = self._meter or self._make_meter(device)
             self._meter.note_gradient()
 
     def end_backward(self, device: Any) -> None:
         """Record that backward is over, and that the wait for the reduction starts."""
         if self.is_measuring:
-            self._meter = self._meter or StepMeter(device)
+            self._meter = self._meter or self._make_meter(device)
             self._meter.end_backward()
+
+    def _make_meter(self, device: Any) -> StepMeter:
+        """Return a meter, which does not wait for the device if the step is only counted."""
+        is_timed = self._recorder is not None or self._compression.selector.is_timing
+        return StepMeter(device if is_timed else None)
 
     def finish(
         self,

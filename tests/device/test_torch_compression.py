@@ -24,6 +24,7 @@ from hpc_dl.compress.device import _warn_once
 from hpc_dl.compress.registry import BUILT_IN
 from hpc_dl.sync import step_end as step_meter
 from hpc_dl.sync.auto import choose, measure
+from hpc_dl.sync.auto.cost import network_of_link
 from hpc_dl.sync.auto.links import measure_links
 from hpc_dl.sync.exchange import make_exchange
 from hpc_dl.sync.step_monitor import StepMonitor, time_links
@@ -121,7 +122,7 @@ def host_collectives(monkeypatch):
     [
         *((spec, False) for spec in MAIN + OTHERS),
         *((spec, True) for spec in MAIN),
-        *((spec, hook) for spec in (ChunkedTopK(), "eden") for hook in (False, True)),
+        *((spec, hook) for spec in (ChunkedTopK(), "eden:warmup=0") for hook in (False, True)),
     ],
 )
 def test_a_step_neither_waits_nor_uses_the_host(spec, hook, device, counted, host_collectives):
@@ -137,7 +138,7 @@ def test_a_step_neither_waits_nor_uses_the_host(spec, hook, device, counted, hos
     assert len(host_collectives) <= STEPS - WARMUP
     assert equal_on_all_ranks(training.net)
     # DDP has other buckets, and test_ddp_torch.py checks their results. eden rounds differently.
-    if not hook and spec != "eden":
+    if not hook and spec != "eden:warmup=0":
         on_cpu = Training(unchecked(spec), "cpu").take(range(STEPS))
         assert furthest(training.net, on_cpu.net) <= (1e-4 if "powersgd" in str(spec) else 1e-6)
 
@@ -147,7 +148,7 @@ def test_the_temporaries_of_eden_stay_under_four_buckets(measured, device):
     if device.type != "cuda":
         pytest.skip("needs the statistics of CUDA's allocator")
     unit = Unit.single("weight", (250, 999))
-    exchange = make_exchange(current().comm, unit, make("eden"), device=device)
+    exchange = make_exchange(current().comm, unit, make("eden:warmup=0"), device=device)
     bucket = torch.randn(unit.size, device=device)
     exchange.run(bucket, 0)
     torch.cuda.reset_peak_memory_stats()
@@ -417,6 +418,18 @@ def test_auto_with_adam_times_all_candidates_and_trains_on_with_each(
     assert (after.bytes_dense - before.bytes_dense) / sent == pytest.approx(ratio, rel=0.2)
     assert equal_on_all_ranks(training.net)
     assert training.net.weights[0].isfinite().all()
+
+
+def test_auto_does_not_wait_for_the_device_during_a_warmup(device, counted, monkeypatch):
+    monkeypatch.setattr(StepMonitor, "end_step", lambda self: None)
+    monkeypatch.setattr(choose, "measure_network", lambda *_: network_of_link(hvd.size(), 1e6, 0))
+    monkeypatch.setattr(choose, "RUNS", 1)
+    training = Training(Auto(("eden",), steps=1), device, make=torch.optim.AdamW).take(
+        range(WARMUP)
+    )
+    with counted() as c:
+        training.take(range(WARMUP, STEPS))
+    assert c.syncs == 0, c
 
 
 @pytest.mark.parametrize("resident", [False, True])

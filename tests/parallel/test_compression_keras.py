@@ -26,7 +26,10 @@ pytestmark = [
 
 needs_tensorflow = pytest.mark.skipif(BACKEND != "tensorflow", reason="of the TensorFlow backend")
 
-SPECS = ("int8", "eden", "onebit", "topk:ratio=0.05", "dgc:ratio=0.05", "powersgd:rank=2", "sketch")
+SPECS = (
+    *("int8", "eden:warmup=0", "onebit", "topk:ratio=0.05", "dgc:ratio=0.05"),
+    *("powersgd:rank=2", "sketch"),
+)
 WIDTH, INNER = 160, 130
 
 
@@ -222,6 +225,21 @@ def test_fit(eagerly):
 def test_warm_up_is_the_dense_control_to_the_bit():
     dense = take_given(model(), wrapped("none"), range(3))
     assert_same_training(take_given(model(), wrapped("topk:ratio=0.01,warmup=3"), range(3)), dense)
+
+
+def test_eden_sends_the_first_hundred_steps_uncompressed():
+    if hvd.size() == 1:
+        pytest.skip("one rank sends nothing")
+    net, optimizer = model(), wrapped("eden")
+    take(net, optimizer, range(1))
+    state = optimizer.compression_state()
+    assert [int(entry["warmup"]) for entry in state.values()] == [100, 100]
+    optimizer.load_compression_state({k: v | {"step": np.array(99)} for k, v in state.items()})
+    sent = [optimizer.traffic().bytes_sent]
+    for step in (99, 100):
+        take(net, optimizer, [step])
+        sent.append(optimizer.traffic().bytes_sent)
+    assert sent[1] - sent[0] == sent[0] > 10 * (sent[2] - sent[1])
 
 
 def test_a_cast_by_name_is_horovods_cast():

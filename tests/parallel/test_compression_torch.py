@@ -36,7 +36,7 @@ SPECS = (
     "fp8",
     "int8",
     "int4",
-    "eden",
+    "eden:warmup=0",
     "qsgd",
     "terngrad",
     "natural",
@@ -166,6 +166,32 @@ def test_warm_up_is_the_dense_control_to_the_bit(device):
     take_given(warm, optimizer, [3])
     residual = [saved["residual"].any() for saved in optimizer.compression_state().values()]
     assert hvd.size() == 1 or any(residual)
+
+
+@pytest.mark.parametrize(
+    ("options", "every"),
+    [({}, 1), ({"shard": "optimizer"}, 1), ({"strategy": "diloco:every=25"}, 25)],
+    ids=["plain", "zero", "diloco"],
+)
+def test_eden_sends_the_first_hundred_steps_uncompressed(options, every):
+    if hvd.size() == 1:
+        pytest.skip("one rank sends nothing")
+    net = torch.nn.Linear(ROWS, ROWS, bias=False)
+    hvd.broadcast_parameters(net.state_dict(), 0)
+    optimizer = hvd.DistributedOptimizer(
+        torch.optim.AdamW(net.parameters()), net.named_parameters(), compression="eden", **options
+    )
+    sent = []
+    for steps in (100 - every, every, every):
+        take(net, optimizer, range(steps))
+        sent.append(optimizer.traffic().bytes_sent)
+    last_of_warmup, first_after_it = np.diff(sent)
+    assert last_of_warmup >= 0.9 * sent[0] / (100 // every - 1)
+    assert first_after_it < last_of_warmup / (2 if "shard" in options else 10)
+    if "strategy" in options:  # Checkpoints must match this text, which 0.5.0 wrote too.
+        stored = "eden:bits=1,average_bits=2,error_feedback=fp32,momentum=0.0,warmup=0"
+        assert optimizer.rank_state()["strategy"].endswith(stored)
+        optimizer.finish()
 
 
 def test_a_cast_by_name_is_horovods_cast():

@@ -166,8 +166,26 @@ def test_a_step_with_an_infinite_gradient_leaves_no_trace(device):
     assert_nothing_is_lost(model, state, (0, 1, 3))
 
 
+@pytest.mark.parametrize("stored", [None, 0, 3])
+def test_eden_keeps_its_warmup_when_ddp_rebuilds_its_buckets(stored):
+    if hvd.size() == 1:
+        pytest.skip("one rank sends nothing")
+    model, optimizer, state = make("eden")
+    if stored is not None:
+        *earlier, earlier_state = make(f"eden:warmup={stored}")
+        take(*earlier, range(1))
+        state.load_state_dict(earlier_state.state_dict())
+    take(model, optimizer, range(3))
+    for name in "abc":
+        entry = state.rank_state()[name]
+        assert entry["warmup"] == (100 if stored is None else stored)
+        assert entry["residual"].any() == (stored is not None)
+
+
 @pytest.mark.parametrize("uses_ddp", [True, False])
-@pytest.mark.parametrize("compression", ["int4:error_feedback=int8", "dgc:ratio=0.05", "eden"])
+@pytest.mark.parametrize(
+    "compression", ["int4:error_feedback=int8", "dgc:ratio=0.05", "eden:warmup=0"]
+)
 def test_residuals_follow_the_loss_scale(compression, uses_ddp, device):
     """Scales are powers of two, so a run ends as one with a constant scale does."""
 

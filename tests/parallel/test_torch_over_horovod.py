@@ -45,7 +45,7 @@ FEATURES = {
     "plain": {},
     "fp16": {"compression": "fp16"},
     "bf16": {"compression": "bf16"},
-    "eden": {"compression": "eden"},
+    "eden": {"compression": "eden:warmup=0"},
     "int8": {"compression": unchecked("int8")},
     "powersgd": {"compression": unchecked("powersgd:rank=2")},
     "topk": {"compression": unchecked("topk:ratio=0.05")},

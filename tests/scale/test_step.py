@@ -96,7 +96,7 @@ class FlatMirror(MirrorCommunicator):
 
 @pytest.mark.parametrize("per_node", [1, 4])
 @pytest.mark.parametrize(
-    "spec", ["int8", "eden", "onebit", "topk:ratio=0.01", "topk:ratio=0.00001"]
+    "spec", ["int8", "eden:warmup=0", "onebit", "topk:ratio=0.01", "topk:ratio=0.00001"]
 )
 def test_a_compressed_cpu_bucket_has_no_loop_over_the_ranks(spec, per_node, monkeypatch):
     layout = plan([Parameter("weight", (256, 256), np.dtype(np.float32))], 1 << 30)
@@ -113,7 +113,7 @@ def test_a_compressed_cpu_bucket_has_no_loop_over_the_ranks(spec, per_node, monk
         with measured(lines=True) as used:
             compression.run(0, x)
         assert np.isfinite(x).all()
-        checksums = 1 if spec == "eden" else 0
+        checksums = 1 if spec == "eden:warmup=0" else 0
         assert comm.calls.total() <= (2 if per_node == 1 else 4) + checksums
         lines.append(used.lines)
     assert max(lines) <= min(lines) + 150

@@ -7,7 +7,7 @@ float16 is hard to beat (Agarwal et al., "On the utility of gradient compression
 A prediction may be wrong, so the chosen scheme is timed for as many steps, and replaced if another
 is then expected to be faster. Each scheme is timed at most once, and the choice is final when it
 falls on one that has been timed. A cast barely changes gradients, so it is timed whenever it could
-beat the choice, regardless of its prediction.
+beat the choice, regardless of its prediction. A scheme with a warm-up is timed after it.
 """
 
 import itertools
@@ -21,6 +21,7 @@ import numpy as np
 from hpc_dl.comm import Communicator
 from hpc_dl.comm.streams import is_resident
 from hpc_dl.compress import Auto, Policy, policy_of
+from hpc_dl.compress.policy import without_default_warmups
 from hpc_dl.core import resources
 from hpc_dl.core.arrays import Parameter
 from hpc_dl.core.averages import median
@@ -63,6 +64,7 @@ class Chooser:
         self._auto = auto
         self._count = itertools.count(1).__next__ if count is None else count
         self._steps_taken, self._next_choice = 0, auto.steps
+        self._end_of_warmup = 0
         self._first_gradient: float | None = None
         self._policies = [policy_of(candidate) for candidate in auto.candidates]
         self._names = [_name(candidate) for candidate in auto.candidates]
@@ -82,6 +84,11 @@ class Chooser:
         self._waits: list[float] = []
         self._backwards: list[float] = []
 
+    @property
+    def is_warming_up(self) -> bool:
+        """Whether the next step may be sent uncompressed, because the chosen scheme warms up."""
+        return self._steps_taken < self._end_of_warmup
+
     def note_gradient(self, when: float | None = None) -> None:
         """Record that a gradient is ready; communication can start with the first of a step."""
         if self._first_gradient is None:
@@ -96,7 +103,7 @@ class Chooser:
         """
         self._steps_taken = self._count()
         now = time.perf_counter()
-        if self._ended is not None:
+        if self._ended is not None and self._steps_taken > self._end_of_warmup:
             self._steps.append(now - self._ended)
             self._waits.append(waited)
             first = began if self._first_gradient is None else self._first_gradient
@@ -147,10 +154,16 @@ class Chooser:
         self.is_final = self._is_timed(chosen)
         if comm.rank == 0:
             self._log_choice(fastest, chosen, step)
+        policy = self._policies[chosen]
+        if chosen in self._timed and chosen != self._current:
+            # Its warm-up is over, but a cast in between has not kept the step number.
+            policy = without_default_warmups(policy)
         self._current = chosen
-        self._next_choice = self._steps_taken + self._auto.steps
+        warmup = max((rule.scheme.warmup for rule in policy.rules), default=0)
+        self._end_of_warmup = self._steps_taken + warmup
+        self._next_choice = self._end_of_warmup + self._auto.steps
         self._reset()
-        return self._policies[chosen]
+        return policy
 
     def _predict(
         self,

@@ -276,6 +276,10 @@ class Exchange(ABC):
             bucket += new.residual
             new.residual[:] = 0
 
+    def set_warmup(self, steps: int) -> None:
+        """Replace the scheme's warm-up, between two steps."""
+        self.scheme = self.scheme._replace(warmup=steps)
+
     def rescale(self, factor: Any) -> None:
         """Multiply the residuals and momenta by the factor by which the loss scale has changed.
 

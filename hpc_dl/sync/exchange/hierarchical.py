@@ -165,6 +165,11 @@ class HierarchicalExchange(Exchange):
             bucket += self._carry
             self._carry = None
 
+    def set_warmup(self, steps: int) -> None:
+        """Replace the warm-up, of the inner exchange too."""
+        super().set_warmup(steps)
+        self._inner.set_warmup(steps)
+
     def _scaled_state(self) -> list[Any]:
         return [*super()._scaled_state(), *self._inner._scaled_state(), self._carry]
 

@@ -48,7 +48,9 @@ def sparse_rows(rank, number):
     return x
 
 
-@pytest.mark.parametrize("spec", ["eden", "eden:bits=4,average_bits=1,error_feedback=off"])
+@pytest.mark.parametrize(
+    "spec", ["eden:warmup=0", "eden:bits=4,average_bits=1,error_feedback=off,warmup=0"]
+)
 def test_numpy_and_flat_collectives_give_the_same_bytes(spec, monkeypatch):
     compiled = run_steps(make(spec), 5, sparse_rows, range(6))
     for kernel in (eden.encode, eden.decode, eden.update, used_rows.find, used_rows.clear):
@@ -63,7 +65,7 @@ def test_devices_decode_alike_and_only_used_rows_get_noise(path, size):
     def main(comm):
         device = CPU if path == "resident" or comm.rank % 2 else None
         streamed = Streamed(comm) if path == "resident" else comm
-        exchange = make_exchange(streamed, UNIT, make("eden"), device=device)
+        exchange = make_exchange(streamed, UNIT, make("eden:warmup=0"), device=device)
         outs = [sparse_rows(comm.rank, number) for number in range(6)]
         for number, x in enumerate(outs):
             with torch.autocast("cpu"):
@@ -75,7 +77,7 @@ def test_devices_decode_alike_and_only_used_rows_get_noise(path, size):
     outs = results[0][0]
     assert np.isnan(UNIT.segments[-1].of(outs[2])).all()
     assert not outs[4].any()
-    on_host = run_steps(make("eden"), size, sparse_rows, range(6))[0].outs
+    on_host = run_steps(make("eden:warmup=0"), size, sparse_rows, range(6))[0].outs
     for number in (0, 1, 3, 5):
         exact = sum(sparse_rows(rank, number) for rank in range(size)) / size
         used = [UNIT.segments[-1].of(x).any(1) for x in (outs[number], exact)]
@@ -87,7 +89,7 @@ def test_devices_decode_alike_and_only_used_rows_get_noise(path, size):
 @pytest.mark.parametrize("device", [None, CPU])
 def test_a_load_on_one_rank_and_a_flush_do_no_harm(device):
     def main(comm):
-        exchange = make_exchange(comm, UNIT, make("eden"), device=device)
+        exchange = make_exchange(comm, UNIT, make("eden:warmup=0"), device=device)
         at_start = exchange.arrays()
         outs = [sparse_rows(comm.rank, 0) for _ in range(4)]
         for number, x in enumerate(outs):
@@ -105,14 +107,18 @@ def test_a_load_on_one_rank_and_a_flush_do_no_harm(device):
 def test_small_columns_do_not_drown_in_the_noise_of_large_ones():
     unit = Unit.single("weight", (64, 64))
     sizes = np.tile(np.float32([1, 0.02]), unit.size // 2)
-    outs = run_steps(make("eden"), 2, lambda *a: noise(unit)(*a) * sizes, range(100), unit)[0].outs
+    outs = run_steps(
+        make("eden:warmup=0"), 2, lambda *a: noise(unit)(*a) * sizes, range(100), unit
+    )[0].outs
     assert outs[-1][1::2].std() < outs[0][1::2].std() / 3
 
 
 @pytest.mark.parametrize(("distinct", "factor"), [(1, 1.15), (8, 1.5)])
 def test_the_noise_raises_the_norm_as_the_manual_says(distinct, factor):
     unit = Unit.single("weight", (64, 128))
-    traces = run_steps(make("eden"), 8, lambda r, i: noise(unit)(r % distinct, i), range(20), unit)
+    traces = run_steps(
+        make("eden:warmup=0"), 8, lambda r, i: noise(unit)(r % distinct, i), range(20), unit
+    )
     exact = np.mean([trace.given[-1] for trace in traces], axis=0)
     assert traces[0].outs[-1].std() / exact.std() == pytest.approx(factor, abs=0.08)
 
@@ -121,7 +127,7 @@ def test_the_noise_raises_the_norm_as_the_manual_says(distinct, factor):
 def test_it_sends_a_twentieth_on_any_number_of_ranks(size):
     unit = Unit.single("weight", (512, 1024))
     comm = SimulatedCommunicator(size, False)
-    sent = make_exchange(comm, unit, make("eden")).run(noise(unit)(0, 0), 0)
+    sent = make_exchange(comm, unit, make("eden:warmup=0")).run(noise(unit)(0, 0), 0)
     comm.close()
     assert allreduce_bytes(4 * unit.size, size) / sent == pytest.approx(20.8, abs=0.05)
 
@@ -139,7 +145,7 @@ def test_the_operators_depend_on_neither_tensors_nor_ranks():
         unit = unit_for(*((64, 128 + 16 * i) for i in range(tensors)))
         unit = unit._replace(size=-(-(unit.size + 1) // (1024 * size)) * 1024 * size)
         comm = SimulatedCommunicator(size, True)
-        exchange = make_exchange(comm, unit, make("eden"), device=CPU)
+        exchange = make_exchange(comm, unit, make("eden:warmup=0"), device=CPU)
         bucket = torch.from_numpy(noise(unit)(0, 0))
         exchange.run(bucket, 0)
         with Counter() as counter:

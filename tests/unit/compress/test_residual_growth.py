@@ -16,6 +16,7 @@ STEPS = 320
 #: These send so little by default that their residuals would take thousands of steps to level off.
 DENSER = {
     "dgc": "dgc:ratio=0.1",
+    "eden": "eden:warmup=0",  # The warm-up would fill the first quarter.
     "randomk": "randomk:ratio=0.1",
     "sketch": "sketch:ratio=0.5,keep=0.1",
 }

@@ -71,7 +71,7 @@ SPECS = [
     "onebit",
     "onebit:error_feedback=bf16",
     "int4:error_feedback=int8",
-    "eden",
+    "eden:warmup=0",
     "topk:ratio=0.02",
     "topk:ratio=0.4",
     "threshold:value=1.0",

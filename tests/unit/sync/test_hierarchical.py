@@ -344,7 +344,7 @@ def test_eden_resumes_exactly_and_keeps_unused_rows_across_slices(device, monkey
         return x
 
     monkeypatch.setitem(globals(), "gradient", with_unused_rows)
-    run = partial(train, make("eden"), 2, 3, device=device, poisoned=[1])
+    run = partial(train, make("eden:warmup=0"), 2, 3, device=device, poisoned=[1])
     whole, _, _ = run(range(5))
     np.testing.assert_array_equal(run(range(3, 5), states=run(range(3))[1])[0], whole[3:])
     assert np.isnan(whole[1, USED]).all()
@@ -355,9 +355,9 @@ def test_eden_resumes_exactly_and_keeps_unused_rows_across_slices(device, monkey
 @pytest.mark.parametrize(("nodes", "per_node"), [(3, 2), (6, 1), (2, 2), (3, 1)])
 def test_eden_keeps_the_replicas_equal_after_a_change_of_topology(nodes, per_node, device):
     size = nodes * per_node
-    _, states, _ = train(make("eden"), 2, 3, range(3), device)
+    _, states, _ = train(make("eden:warmup=0"), 2, 3, range(3), device)
     if size != len(states):
         states = [reshard(states)] * size
-    results, _, _ = train(make("eden"), nodes, per_node, range(3, 6), device, states)
+    results, _, _ = train(make("eden:warmup=0"), nodes, per_node, range(3, 6), device, states)
     wanted = exact(size, range(3, 6))
     assert results.sum(0) @ wanted / (wanted @ wanted) == pytest.approx(1, abs=0.05)

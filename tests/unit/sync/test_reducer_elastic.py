@@ -60,7 +60,8 @@ def reduced_steps(compression: str | None, within_step: bool) -> list[list[Array
 
 
 @pytest.mark.parametrize(
-    "compression", [None, "fp16", "int8", "eden", "topk:ratio=0.1", "powersgd:rank=2", "onebit"]
+    "compression",
+    [None, "fp16", "int8", "eden:warmup=0", "topk:ratio=0.1", "powersgd:rank=2", "onebit"],
 )
 def test_a_step_in_which_a_rank_is_lost_is_as_if_it_had_not_begun_it(
     compression: str | None, monkeypatch: pytest.MonkeyPatch
