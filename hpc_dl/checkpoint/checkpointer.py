@@ -328,7 +328,7 @@ class Checkpointer:
         ``hvd.DataLoader``, or over ``count`` of a tracked ``ShardedSampler``, the decision after an
         epoch's last step is deferred until the next epoch starts, so that the checkpoint includes
         what the script does between epochs. While a tracked torch optimizer accumulates gradients,
-        a save or a stop waits for its update.
+        a save or a stop waits for its update. A stop that runs out of time saves with a warning.
 
         Under a strategy such as local SGD, the ranks agree in the background, so that none waits
         for another within a round. They then notice a stop within about four seconds or two steps.
@@ -366,6 +366,7 @@ class Checkpointer:
                 "on_divergence='rollback' is not supported with an asynchronous strategy, whose "
                 "steps cannot be repeated; use 'stop'"
             )
+        session.directory.origin = None
         session.deferred, session.last_step = None, step
         if self._omissions.awaits_step:
             self._omissions.after_first_step(step, synchronised)
@@ -440,7 +441,7 @@ class Checkpointer:
         session.reopen_if_membership_changed()
         self._on_divergence.react(self.monitor.agreed)
         if agreed.stop:
-            self._stop(step, agreed.stop, save_again=synchronised)
+            self._stop(step, agreed.stop, synchronised, agreed.is_accumulating)
         if agreed.failed:
             session.finish_save()
         if agreed.save:  # A background save would need memory for its snapshot.
@@ -455,10 +456,12 @@ class Checkpointer:
         else:
             session.writer.reserve(self._tracked.state)
 
-    def _stop(self, step: int, reason: Reason, save_again: bool) -> NoReturn:
+    def _stop(
+        self, step: int, reason: Reason, save_again: bool, loses_gradients: bool = False
+    ) -> NoReturn:
         """Save and exit, unless the last steps turn out to have diverged."""
         self.check(step)
-        self._omissions.before_save()
+        self._omissions.before_stop(loses_gradients)
         self._shutdown.save_and_exit(step, reason, save_again)
 
     # --- saving ---------------------------------------------------------------------------

@@ -1,8 +1,8 @@
 """Identify the run that a process belongs to, and decide whose checkpoints it may continue from.
 
-Every checkpoint carries the `Author` that has saved it. A submitted run is identified by a random
-ID in its ``submit.json``, which survives a rename of its directory. Other runs, and those of
-earlier releases, are identified by the path of their directory.
+Every checkpoint carries the `Author` that has trained and saved it. A submitted run is identified
+by a random ID in its ``submit.json``, which survives a rename of its directory. Other runs, and
+those of earlier releases, are identified by the path of their directory.
 """
 
 import hashlib

@@ -42,7 +42,7 @@ log = logging.getLogger("hpc_dl.checkpoint")
 
 #: The entry of a checkpoint's facts that holds the `source_checksums`.
 SOURCES_KEY = "sources"
-#: The entry that holds the time of a step's first save, if an edited run has saved it again.
+#: The entry that holds the time of a step's first save, if it was saved again without training.
 TRAINED_KEY = "trained"
 #: The event in ``saves.jsonl`` that ``hpc-dl status`` shows.
 _EVENT = "edited"
@@ -193,16 +193,6 @@ def describe_foreign_result(path: Path, facts: Mapping[str, Any], saved_at: str)
     continues the other run only because of its command. The arguments are those of `note_resume`.
     """
     return _Comparison(path, facts, saved_at).error()
-
-
-def origin_facts(facts: Mapping[str, Any], saved_at: str) -> dict[str, Any] | None:
-    """Return the facts that a checkpoint keeps if this run saves it again without training.
-
-    Its weights would otherwise pass for the result of the edited files. None if there is no edit.
-    """
-    if not _different_files(facts):
-        return None
-    return {SOURCES_KEY: facts[SOURCES_KEY], TRAINED_KEY: facts.get(TRAINED_KEY, saved_at)}
 
 
 def check_result() -> None:

@@ -161,6 +161,32 @@ def test_float8_is_restored_from_either_memory(folder, device):
     assert_restores(folder, {"host": codes, "own": codes})
 
 
+@pytest.mark.parametrize("is_wrapped", [False, True])
+@pytest.mark.parametrize(("is_measured", "saved"), [(False, 12), (True, 10)])
+def test_telling_accumulation_from_measurement_waits_only_for_a_save(
+    folder, device, counted, is_wrapped, is_measured, saved
+):
+    torch.manual_seed(0)
+    model = torch.nn.Linear(4, 4).to(device)
+    optimizer = torch.optim.SGD(model.parameters(), 0.01)
+    if is_wrapped:
+        optimizer = hvd.DistributedOptimizer(optimizer)
+    x = torch.ones(4, device=device)
+    syncs = []
+    with Checkpointer(folder, every_steps=10).track(model=model, optimizer=optimizer) as checkpoint:
+        for step in range(1, 13):
+            with counted() as counts:
+                if is_measured or step % 4 == 1:
+                    model.zero_grad(set_to_none=False)
+                model(x).sum().backward()
+                if step % 4 == 0 and not is_measured:
+                    optimizer.step()
+                checkpoint.step()
+            syncs.append(counts.syncs)
+    assert not any(syncs[1:9]), syncs
+    assert {int(path.name[5:14]) for path in folder.glob("step-*")} == {saved}
+
+
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 @pytest.mark.parametrize("value", [torch.nan, -torch.inf])
 def test_finding_the_step_that_diverged_never_waits(folder, device, counted, dtype, value):

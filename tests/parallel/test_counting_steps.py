@@ -2,9 +2,12 @@
 
 import os
 import signal
+import time
+from contextlib import contextmanager, nullcontext
 
 import pytest
 import torch
+import torch.distributed as dist
 from torch.optim import lr_scheduler
 
 import hpc_dl.torch as hvd
@@ -79,19 +82,76 @@ def test_a_save_waits_for_the_update(folder, options):
     assert accumulate(folder / "resumed", options) == whole
 
 
+@contextmanager
+def stopping():
+    handlers = {x: signal.getsignal(x) for x in (1, 2, 10, 12, 15)}
+    try:
+        with pytest.raises(SystemExit):
+            yield
+    finally:
+        for number, handler in handlers.items():
+            signal.signal(number, handler)
+
+
 def test_a_stop_waits_for_the_update(folder):
     def after(_, step):
         if step == 3 and hvd.rank() == 0:
             os.kill(os.getpid(), signal.SIGUSR2)
 
-    handlers = {x: signal.getsignal(x) for x in (1, 2, 10, 12, 15)}
-    try:
-        with pytest.raises(SystemExit):
-            accumulate(folder, DECLARED, after=after)
-    finally:
-        for number, handler in handlers.items():
-            signal.signal(number, handler)
+    with stopping():
+        accumulate(folder, DECLARED, after=after)
     assert saved_steps(folder) == [3, 6]
+
+
+def test_one_rank_that_is_out_of_time_ends_the_wait_of_all(folder):
+    def after(checkpoint, step):
+        if step == 3 and hvd.rank() == hvd.size() - 1:
+            os.kill(os.getpid(), signal.SIGUSR2)
+            checkpoint._session.watcher.deadline = time.time()
+
+    with stopping():
+        accumulate(folder, DECLARED, after=after)
+    assert saved_steps(folder) == [3, 4]
+    assert "cannot wait any longer" in warnings()
+
+
+@pytest.mark.parametrize("set_to_none", [True, False])
+@pytest.mark.parametrize("options", [{}, DECLARED, {"strategy": "local_sgd"}], ids=str)
+def test_gradients_that_are_only_measured_delay_no_save(folder, options, set_to_none):
+    model, optimizer = build(options)
+    with Checkpointer(folder, every_steps=4).track(model=model, optimizer=optimizer) as checkpoint:
+        for _ in range(12):
+            optimizer.zero_grad(set_to_none)
+            model(torch.ones(4)).sum().backward()
+            checkpoint.step()
+    assert saved_steps(folder) == [4, 8, 12]
+    assert not warnings()
+
+
+@pytest.mark.parametrize("as_views", [False, True])
+def test_a_save_waits_for_the_passes_of_ddp_without_sync(folder, as_views):
+    creates_group = not dist.is_initialized()
+    if creates_group:
+        dist.init_process_group(
+            "gloo", f"file://{folder}/store", rank=hvd.rank(), world_size=hvd.size()
+        )
+    model, optimizer = build(None)
+    ddp = torch.nn.parallel.DistributedDataParallel(model, gradient_as_bucket_view=as_views)
+    with Checkpointer(folder / "run", every_steps=1, keep=None) as checkpoint:
+        checkpoint.track(model=ddp, optimizer=optimizer)
+        for step in range(1, 14):
+            is_training = step <= 9
+            if step % 3 == 1 or not is_training:
+                optimizer.zero_grad(set_to_none=False)
+            with ddp.no_sync() if is_training and step % 3 else nullcontext():
+                ddp(torch.ones(4)).sum().backward()
+            if is_training and step % 3 == 0:
+                optimizer.step()
+            checkpoint.step()
+    assert saved_steps(folder / "run") == [3, 6, 9, 11, 12, 13]
+    del ddp
+    if creates_group:
+        dist.destroy_process_group()
 
 
 @pytest.mark.parametrize(("argument", "last", "saved"), [(None, 12, 6), (None, 5, 5), (4, 12, 4)])

@@ -211,7 +211,7 @@ def _fingerprint(tensors: Sequence[Any]) -> list[int] | None:
     return [*addresses, *map(id, tensors), *map(operator.attrgetter("requires_grad"), tensors)]
 
 
-class _HostCopy:
+class HostCopy:
     """Scalars of one accelerator and dtype, which the current stream copies to pinned memory."""
 
     def __init__(self, scalars: Sequence[Any]):
@@ -239,7 +239,7 @@ class Scan:
 
     def __init__(self, plan: ScanPlan):
         self._findings: list[NonFiniteParameter] = []
-        self._copies: list[tuple[list[tuple[str, bool]], _HostCopy]] = []
+        self._copies: list[tuple[list[tuple[str, bool]], HostCopy]] = []
         self._tf_sums: list[tuple[tuple[str, bool], Any]] = []
         for name, trainable, values in plan.singly:
             if _is_on_tf_device(values) and values.dtype.is_floating:
@@ -251,7 +251,7 @@ class Scan:
         for names, tensors in plan.fused.values():
             torch = sys.modules["torch"]
             with torch.no_grad():
-                self._copies.append((names, _HostCopy(torch._foreach_norm(tensors, math.inf))))
+                self._copies.append((names, HostCopy(torch._foreach_norm(tensors, math.inf))))
 
     @property
     def is_ready(self) -> bool:
@@ -329,7 +329,7 @@ class Reading:
                 self._norms.append(norm)
             else:
                 on_device.setdefault((norm.device, norm.dtype), []).append(norm)
-        self._copies = [_HostCopy(scalars) for scalars in on_device.values()]
+        self._copies = [HostCopy(scalars) for scalars in on_device.values()]
 
     @property
     def is_ready(self) -> bool:

@@ -45,6 +45,8 @@ class Restored(NamedTuple):
     """If set, the per-rank states of all ranks that saved, and ``states`` has only the first."""
     facts: dict[str, Any] | None = None
     """The description of the run in the manifest."""
+    created: str = ""
+    """The time of the save."""
 
 
 def restore(
@@ -230,7 +232,7 @@ def _read_from_store(
     own, what = entry.manifest.size == ranks.size, f"reading {folder.name}"
     if _is_large(entry.manifest, ranks):
         state, union, rank_states = read_together(what, files, ranks, needs)
-        return Restored(entry.step, own, [state], union, rank_states, dict(entry.manifest.facts))
+        return _described(Restored(entry.step, own, [state], union, rank_states), entry.manifest)
     whose: Sequence[int] = [ranks.rank] if own else range(entry.manifest.size)
     found: list[Restored] = []
 
@@ -239,7 +241,11 @@ def _read_from_store(
         found.append(Restored(entry.step, own, states, files.union()))
 
     ranks.run_and_reduce(what, read)
-    return found[0]._replace(facts=dict(entry.manifest.facts))
+    return _described(found[0], entry.manifest)
+
+
+def _described(restored: Restored, manifest: Manifest) -> Restored:
+    return restored._replace(facts=dict(manifest.facts), created=manifest.created)
 
 
 def _is_large(manifest: Manifest, ranks: Ranks) -> bool:
@@ -322,4 +328,4 @@ def _restored(
     if manifest.size != ranks.size and ranks.rank == 0:
         paths = differing_paths(manifest, flats[0].structure, (flat.structure for flat in flats))
         warn_of_differences(paths, manifest, ranks.size, may_differ)
-    return Restored(manifest.step, manifest.size == ranks.size, states, facts=dict(manifest.facts))
+    return _described(Restored(manifest.step, manifest.size == ranks.size, states), manifest)

@@ -17,6 +17,7 @@ from hpc_dl.checkpoint.saving.save_session import SaveSession
 from hpc_dl.checkpoint.script_checks.omissions import OmissionChecks
 from hpc_dl.checkpoint.state.model_metadata import SETTINGS_KEY
 from hpc_dl.checkpoint.state.tracked import TrackedObjects, known_to_some_rank
+from hpc_dl.checkpoint.storage.ownership import Origin
 from hpc_dl.core.step_clock import clock
 
 log = logging.getLogger("hpc_dl.checkpoint")
@@ -103,6 +104,7 @@ class StateLoader:
         session.scheduler.start(found.step)
         self._on_divergence.continue_from(found.step)
         session.writer.last_complete, session.writer.divergence = found.step, None
+        session.directory.origin = Origin.of(found.step, found.facts or {}, found.created)
         clock.restored(found.step)
         self._omissions.after_restore(found.step, (found.facts or {}).get(SETTINGS_KEY, {}))
         if ranks.rank == 0:

@@ -343,7 +343,7 @@ class RankStatus(NamedTuple):
     is_local: bool = False
     """Whether a strategy takes the steps, so that the next exchange runs in the background."""
     is_accumulating: bool = False
-    """Whether gradients await an update, so that a checkpoint would lose them."""
+    """Whether gradients may await an update, so that a checkpoint would lose them."""
 
     def agree(self, group: Group) -> "RankStatus":
         """Combine the status of all ranks. Collective: every rank must call it after the same step.

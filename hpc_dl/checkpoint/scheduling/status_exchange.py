@@ -4,6 +4,7 @@ import time
 from collections.abc import Callable
 
 from hpc_dl.checkpoint.divergence.detection import DivergenceMonitor
+from hpc_dl.checkpoint.ranks.coordination import all_maxima
 from hpc_dl.checkpoint.saving.save_session import SaveSession
 from hpc_dl.checkpoint.scheduling.save_scheduler import RankStatus
 from hpc_dl.checkpoint.script_checks.accumulation import Accumulation
@@ -12,6 +13,9 @@ from hpc_dl.world import current, is_initialized
 
 #: A save or a stop waits this many steps for an update, in case the script never makes one.
 _LONGEST_ACCUMULATION = 1024
+#: A stop waits this long in a loop that is not known to accumulate. After ``scancel``, Slurm's
+#: default ``KillWait`` leaves 30 seconds, which must also suffice for the save.
+_LONGEST_STOP_SECONDS = 10.0
 
 
 class StatusExchange:
@@ -36,6 +40,8 @@ class StatusExchange:
         self._is_save_requested = False
         self.waiting_since: int | None = None
         """The step since which a save or a stop waits for an update. Equal on all ranks."""
+        self._stop_began: float | None = None
+        """The time on this rank's clock since which a stop waits for an update."""
         self._session, self._monitor = session, monitor
         self._strategy_steps = _strategy_steps()
         """The world's count of steps under a strategy, as of the last exchange."""
@@ -51,6 +57,7 @@ class StatusExchange:
         """Forget a postponed save, because a checkpoint is being saved or restored."""
         self._is_save_requested = False
         self.waiting_since = None
+        self._stop_began = None
 
     def run(
         self,
@@ -88,22 +95,51 @@ class StatusExchange:
             start, status = time.monotonic(), self._status(synchronised, is_local)
             if earlier is not None and earlier[0].save:  # That exchange has taken the request.
                 status = status._replace(save=True)
-            waited = 0 if self.waiting_since is None else step - self.waiting_since
-            may_wait = not synchronised and waited < _LONGEST_ACCUMULATION
-            if self._keep_every and step % self._keep_every == 0:
-                may_wait = False
             agreed = status._replace(
                 save=status.save or self._is_save_requested,
-                is_accumulating=may_wait and self._accumulation.is_under_way(),
+                is_accumulating=self._accumulation.may_be_under_way(),
             ).agree(group)
             is_due = scheduler.is_due(agreed) and not holds_saves
             if agreed.is_accumulating and (is_due or agreed.reason or agreed.save):
-                self.postpone(step, agreed.save)
-                return
+                is_under_way, waits = self._agree_on_waiting(agreed, synchronised)
+                if waits:
+                    self.postpone(step, agreed.save)
+                    return
+                agreed = agreed._replace(is_accumulating=is_under_way)
             self.end_waiting()
             act(agreed, scheduler.schedule(agreed, time.monotonic() - start), synchronised)
         if agreed.is_local:
             scheduler.exchange_in_background(self._status(synchronised, is_local), group)
+
+    def _agree_on_waiting(self, agreed: RankStatus, synchronised: bool) -> tuple[bool, bool]:
+        """Return whether a save would lose gradients, and whether it waits for their update.
+
+        Collective. Each rank reads only its own clock, and one that is out of time ends the wait.
+        """
+        step = agreed.step
+        accumulation = self._accumulation
+        is_under_way = accumulation.is_under_way()
+        is_known = is_under_way and accumulation.is_known
+        if is_known:
+            waited = 0 if self.waiting_since is None else step - self.waiting_since
+        else:  # Gradients that are never cleared must not delay every save again.
+            waited = accumulation.passes
+        is_kept = bool(self._keep_every and step % self._keep_every == 0)
+        may_wait = not (synchronised or is_kept) and waited < _LONGEST_ACCUMULATION
+        is_late = False
+        is_out_of_time = False
+        if agreed.reason:
+            now = time.monotonic()
+            if self._stop_began is None:
+                self._stop_began = now
+            next_step = agreed.measured.step
+            is_late = now - self._stop_began + next_step > _LONGEST_STOP_SECONDS
+            is_out_of_time = not self._session.watcher.has_time_for(next_step, agreed.measured.save)
+        row = [is_under_way, is_under_way and may_wait, is_known, is_late, is_out_of_time]
+        is_under_way, waits, is_known, is_late, is_out_of_time = map(
+            bool, all_maxima(self._session.group, "waiting", row)
+        )
+        return is_under_way, waits and not is_out_of_time and (is_known or not is_late)
 
     def _status(self, synchronised: bool, is_local: bool) -> RankStatus:
         """Return this rank's contribution to an exchange."""

@@ -154,6 +154,14 @@ class StopWatcher:
         left = self.deadline - self._now()
         return Reason.TIME if left < 2 * save_seconds + next_check + SHUTDOWN_SECONDS else None
 
+    def has_time_for(self, seconds: float, save_seconds: float) -> bool:
+        """Return whether a job that is stopping can train for ``seconds`` more, and still save.
+
+        It may use half of `SHUTDOWN_SECONDS`. Without that slack, a stop at the time limit that is
+        noticed a moment late would have no time left at all.
+        """
+        return self.time_left() + SHUTDOWN_SECONDS / 2 >= seconds + 2 * save_seconds
+
     def take_save_request(self) -> bool:
         """Return whether the monitor has asked for a save since the last call.
 

@@ -299,6 +299,16 @@ class OmissionChecks:
                 "checkpoint.save(), and after the last batch",
             )
 
+    def before_stop(self, loses_gradients: bool) -> None:
+        """Check that a stop loses no gradients; the ranks may have agreed already that it does."""
+        if self._group.comm.rank == 0 and (loses_gradients or self._accumulation.is_under_way()):
+            self._warn(
+                "accumulation",
+                "the stop cannot wait any longer for an update, so the gradients that were "
+                "accumulated since the last one are lost, and a resumed run lacks those batches. "
+                "To avoid that, call checkpoint.step() only after optimizer.step()",
+            )
+
     def at_end(self, step: int, saved: int | None) -> None:
         """Check that the last step of a run that ends normally has been saved."""
         if not self.awaits_step and step > (saved or 0):

@@ -14,7 +14,7 @@ from hpc_dl.checkpoint.saving.save import Destination
 from hpc_dl.checkpoint.scheduling.save_scheduler import GAP_KEY, recorded_gap
 from hpc_dl.checkpoint.state.model_metadata import MODELS_KEY, PARAMETERS_KEY, SETTINGS_KEY
 from hpc_dl.checkpoint.storage.lock import Lock
-from hpc_dl.checkpoint.storage.ownership import check_owner, owner_facts
+from hpc_dl.checkpoint.storage.ownership import AUTHOR_KEYS, Origin, check_owner, owner_facts
 from hpc_dl.checkpoint.store import Store
 from hpc_dl.comm import Communicator
 from hpc_dl.core.launcher_env import find_deadline, scheduled_job
@@ -32,8 +32,6 @@ class Inherited(NamedTuple):
     """The error for ending at that step, which would make another run's result this one's."""
     longest_gap: float = 0.0
     """The `SaveScheduler.longest_gap` of the earlier starts."""
-    origin: dict[str, Any] | None = None
-    """The `origin_facts` of that step."""
 
 
 class CheckpointDirectory:
@@ -57,6 +55,8 @@ class CheckpointDirectory:
         self._provenance: dict[str, Any] = {}
         self._owner_facts: dict[str, Any] = {}
         self.inherited = Inherited()
+        self.origin: Origin | None = None
+        """The checkpoint that was loaded last, until training continues."""
         self.models: dict[str, Any] = {}
         """The configurations of the tracked models, which `track` may add after the opening."""
         self._facts[MODELS_KEY] = self.models
@@ -112,18 +112,18 @@ class CheckpointDirectory:
         newest, saved = entries[0], entries[0].manifest.facts
         refusal = check_owner(self.root, newest)
         foreign_result = edits.describe_foreign_result(self.root, saved, newest.manifest.created)
-        origin = edits.origin_facts(saved, newest.manifest.created)
-        return Inherited(refusal, newest.step, foreign_result, recorded_gap(saved), origin)
+        return Inherited(refusal, newest.step, foreign_result, recorded_gap(saved))
 
     def record_origin(self, step: int) -> None:
-        """Let the next manifest name the files with which the weights of ``step`` were trained."""
-        if self.inherited.origin is None:
-            return
-        if step == self.inherited.step and not edits.continuation.has_trained:
-            self._provenance.update(self.inherited.origin)
-        else:
-            self._provenance.pop(edits.TRAINED_KEY, None)
-            self._provenance.update(self._owner_facts)
+        """Let the next manifest name the run and the files that have trained ``step``."""
+        if self.origin is not None and not self.origin.is_origin_of(step):
+            self.origin = None
+        author = self._facts | self._owner_facts if self.origin is None else self.origin.facts
+        for key in AUTHOR_KEYS:
+            if key in author:
+                self._provenance[key] = author[key]
+            else:
+                self._provenance.pop(key, None)
 
     def record_gap(self, seconds: float) -> None:
         """Set the longest gap between steps that the next manifest records."""

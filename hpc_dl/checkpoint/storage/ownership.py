@@ -4,8 +4,9 @@ import logging
 import os
 import shlex
 import sys
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from pathlib import Path
+from typing import Any, NamedTuple
 
 from hpc_dl.checkpoint.format.files import exists, on_disk
 from hpc_dl.checkpoint.ranks.coordination import RanksOverCollectives
@@ -21,13 +22,37 @@ from hpc_dl.core.run_identity import (
 )
 from hpc_dl.core.sweep_task import SHARED_PATHS, SweepTask, current_task
 from hpc_dl.errors import CheckpointError
-from hpc_dl.observe.edits import SOURCES_KEY, note_resume
+from hpc_dl.health.instrumentation import observed
+from hpc_dl.observe.edits import SOURCES_KEY, TRAINED_KEY, note_resume
 from hpc_dl.observe.sources import source_checksums
 
 log = logging.getLogger("hpc_dl.checkpoint")
 
 #: The entry of a checkpoint's facts that holds the `_hydra_trial`.
 _TRIAL_KEY = "trial"
+#: The entries of a checkpoint's facts that say who has trained its weights, with what, and when.
+AUTHOR_KEYS = (*Author._fields, "task", "commit", SOURCES_KEY, _TRIAL_KEY, TRAINED_KEY)
+
+
+class Origin(NamedTuple):
+    """A checkpoint that this job has loaded. Saving it again without training keeps its author."""
+
+    step: int
+    facts: dict[str, Any]
+    """Its entries among `AUTHOR_KEYS`."""
+    optimizer_steps: int
+    """The number of optimizer steps that this process had taken before."""
+
+    @classmethod
+    def of(cls, step: int, facts: Mapping[str, Any], saved_at: str) -> "Origin":
+        """Describe a checkpoint that has just been loaded."""
+        own = {key: facts[key] for key in AUTHOR_KEYS if key in facts}
+        return cls(step, {TRAINED_KEY: saved_at} | own, observed.steps)
+
+    def is_origin_of(self, step: int) -> bool:
+        """Return whether a save of ``step`` has these weights. A script need not count steps."""
+        has_stepped = observed.steps > self.optimizer_steps or observed.has_uncounted_steps
+        return step == self.step and not has_stepped
 
 
 def owner_facts() -> dict[str, object]:

@@ -15,6 +15,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from hpc_dl.checkpoint import Checkpointer, CheckpointError
+from hpc_dl.checkpoint.store import Store
 from hpc_dl.cli import main
 from hpc_dl.health.instrumentation import observed
 from hpc_dl.launch.rank import lightning_checkpoints
@@ -415,6 +416,86 @@ def test_saving_again_does_not_credit_the_weights_to_an_edit(enter: Enter, caplo
         caplog.clear()
         run_script(steps)
         assert ("nothing was trained" in caplog.text) == warns
+
+
+def newest_facts() -> dict[str, object]:
+    return Store(Path("checkpoints")).entries()[0].manifest.facts
+
+
+@pytest.fixture
+def enter_task(enter: Enter, monkeypatch: pytest.MonkeyPatch) -> Callable[[str], None]:
+    """Make this process a task of the user's own job array 7, or a plain job for ``""``."""
+    submit("unused")
+
+    def start(index: str) -> None:
+        enter("unused")
+        monkeypatch.delenv("HPC_DL_RUN_DIR")
+        monkeypatch.setenv("SLURM_ARRAY_JOB_ID", index and "7")
+        monkeypatch.setenv("SLURM_ARRAY_TASK_ID", index)
+        Path(f"7_{index}").touch()
+
+    return start
+
+
+def test_an_array_may_evaluate_a_finished_run(enter_task) -> None:
+    for index in ("", "1", "2"):
+        enter_task(index)
+        run_script(2)
+    assert "array_task" not in newest_facts()
+
+
+def test_every_task_that_only_loads_the_result_of_another_fails(enter_task) -> None:
+    enter_task("1")
+    run_script(2)
+    for index in ("2", "2", "3"):  # The first attempt must not make the checkpoint its own.
+        enter_task(index)
+        with pytest.raises(CheckpointError, match=r"trained nothing.*task 7_1,"):
+            run_script(2)
+
+
+@pytest.mark.parametrize("async_save", [True, False])
+@pytest.mark.parametrize(
+    ("action", "author"),
+    [
+        ("saves", "first"),
+        ("saves an older step", "first"),
+        ("has trained another stage", "first"),
+        ("reopens", "first"),
+        ("stops", "first"),
+        ("steps", "second"),
+        ("saves a later step", "second"),
+        ("updates without counting", "second"),
+    ],
+)
+def test_only_training_makes_a_run_the_author(
+    enter: Enter, action: str, author: str, async_save: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    submit("first")
+    submit("second", "--set=environment.HPC_DL_CONTINUE_FROM=first", "--", "--test")
+    enter("first")
+    train()
+    train()
+    enter("second")
+    if action == "has trained another stage":
+        train("other")
+    checkpoint = Checkpointer("checkpoints", async_save=async_save)
+    with checkpoint.track(state={"weights": np.ones(1)}):
+        step = checkpoint.restore(1 if action == "saves an older step" else None)
+        if action == "reopens":  # as when the ranks of an elastic job change
+            checkpoint._session.reopen()
+        elif action == "steps":
+            checkpoint.save(step)
+            checkpoint.step(step)
+        elif action == "updates without counting":
+            monkeypatch.setattr(observed, "steps", observed.steps + 1)
+        if action == "stops":
+            checkpoint._session.save_now(step, tidy=False)
+        else:
+            checkpoint.save(step + (action == "saves a later step"))
+    facts = newest_facts()
+    assert facts["run"] == os.path.abspath(author)
+    assert facts["command"] == {"first": "train.py", "second": "train.py --test"}[author]
+    assert (edits.TRAINED_KEY in facts) == (author == "first")
 
 
 def test_only_a_queued_lightning_run_fails_with_the_result_of_another(enter: Enter) -> None:
