@@ -362,6 +362,11 @@ def _scheme(compression: Any) -> Scheme:
     )
 
 
+def longest_warmup(policy: Policy) -> int:
+    """Return the number of steps after which all rules of a policy compress."""
+    return max((rule.scheme.warmup for rule in policy.rules), default=0)
+
+
 def map_default_warmups(policy: Policy, function: Callable[[int], int]) -> Policy:
     """Return a policy in which ``function`` has replaced each warm-up that was not given."""
     rules = []

@@ -7,7 +7,12 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from hpc_dl.compress import Policy, policy_of
-from hpc_dl.compress.policy import DEFAULT_CANDIDATES, FORMER_CANDIDATES, without_default_warmups
+from hpc_dl.compress.policy import (
+    DEFAULT_CANDIDATES,
+    FORMER_CANDIDATES,
+    longest_warmup,
+    without_default_warmups,
+)
 from hpc_dl.core.arrays import Parameter
 from hpc_dl.errors import MismatchError
 from hpc_dl.sync.rank_state import CHOICE_KEY, Saved
@@ -30,6 +35,7 @@ class CompressionSelector:
         self._chosen: str | None = None
         self._loaded: str | None = None
         self._seen_steps = False
+        self._warmup_left = 0
         self._chooser: Chooser | None = None
         if policy.auto is not None:
             from hpc_dl.sync.auto import choose
@@ -56,7 +62,7 @@ class CompressionSelector:
     @property
     def is_timing(self) -> bool:
         """Whether ``auto`` needs the times of this step; it ignores those of a warm-up."""
-        return self._chooser is not None and not self._chooser.is_warming_up
+        return self._chooser is not None and self._warmup_left <= 0
 
     def note_gradient(self, when: float | None = None) -> None:
         """Record that a gradient is ready, now or at the ``time.perf_counter`` value ``when``."""
@@ -92,6 +98,7 @@ class CompressionSelector:
         chooser = self._chooser
         if chooser is None:
             return False
+        self._warmup_left -= 1
         chooser.record_step(began, waited)
         if not (chooser.is_due() and self._group.none_joined()):
             return False
@@ -137,6 +144,7 @@ class CompressionSelector:
     def _adopt(self, policy: Policy, final: bool = True) -> None:
         self.policy = self.policy._replace(rules=policy.rules, auto=None)
         self._chosen, self._loaded = _spec(policy), None
+        self._warmup_left = longest_warmup(policy)
         if final:
             self._chooser = None
 

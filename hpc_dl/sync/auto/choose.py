@@ -21,7 +21,7 @@ import numpy as np
 from hpc_dl.comm import Communicator
 from hpc_dl.comm.streams import is_resident
 from hpc_dl.compress import Auto, Policy, policy_of
-from hpc_dl.compress.policy import without_default_warmups
+from hpc_dl.compress.policy import longest_warmup, without_default_warmups
 from hpc_dl.core import resources
 from hpc_dl.core.arrays import Parameter
 from hpc_dl.core.averages import median
@@ -83,11 +83,6 @@ class Chooser:
         self._steps: list[float] = []
         self._waits: list[float] = []
         self._backwards: list[float] = []
-
-    @property
-    def is_warming_up(self) -> bool:
-        """Whether the next step may be sent uncompressed, because the chosen scheme warms up."""
-        return self._steps_taken < self._end_of_warmup
 
     def note_gradient(self, when: float | None = None) -> None:
         """Record that a gradient is ready; communication can start with the first of a step."""
@@ -159,8 +154,7 @@ class Chooser:
             # Its warm-up is over, but a cast in between has not kept the step number.
             policy = without_default_warmups(policy)
         self._current = chosen
-        warmup = max((rule.scheme.warmup for rule in policy.rules), default=0)
-        self._end_of_warmup = self._steps_taken + warmup
+        self._end_of_warmup = self._steps_taken + longest_warmup(policy)
         self._next_choice = self._end_of_warmup + self._auto.steps
         self._reset()
         return policy
