@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable
 from typing import Literal, NamedTuple
 
 from hpc_dl.compress.base import Compressor, TensorCodec
+from hpc_dl.compress.casts import Cast
 from hpc_dl.compress.policy import DEFAULT_CANDIDATES, Auto, Policy, PolicySpec, policy_of
 from hpc_dl.compress.registry import BUILT_IN, make
 from hpc_dl.compress.scheme import Scheme
@@ -249,6 +250,20 @@ def optimizer_warning(optimizer: OptimizerTraits, scheme: Scheme) -> str | None:
             "nothing for it to adapt to. Choose the learning rate for that, or use SGD"
         )
     return None
+
+
+def error_compounds(scheme: Scheme) -> bool:
+    """Return whether it harms to compress a sum that includes an earlier, compressed result.
+
+    Error feedback returns the earlier error to the sum, unless it decays. The rounding errors of
+    the casts and of ``int8`` add up too, but only to a few percent in 64 passes.
+    """
+    compressor = scheme.compressor
+    if isinstance(compressor, Cast) or scheme.name in ("none", "int8"):
+        return False
+    if isinstance(compressor, TensorCodec) and compressor.error_decay < 1:
+        return True
+    return scheme.residual == "off" or scheme.name == "eden"
 
 
 def check_messages(policy: Policy) -> None:

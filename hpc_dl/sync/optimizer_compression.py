@@ -71,6 +71,7 @@ class OptimizerCompression:
         """Parameters whose residual must be flushed; the same on all ranks."""
         self._detached_traffic = Traffic(0, 0, 0.0)
         self._loss: float | None = None
+        self._warned_of_repeat = False
         self._error = ""
         """The reason why the loaded state is invalid."""
         self.rates = ""
@@ -168,6 +169,36 @@ class OptimizerCompression:
         """
         undecided = self.selector.deciding or self._pending.intersection(names)
         return None if undecided or not self._dense.issuperset(names) else self.policy.cast
+
+    # --- gradients that are compressed again ----------------------------------------
+
+    @property
+    def may_warn_of_repeat(self) -> bool:
+        """Whether this rank has yet to warn that a rule's error compounds in repeated passes."""
+        if self._warned_of_repeat or self._group.comm.rank != 0 or not self.policy.lossy:
+            return False
+        from hpc_dl.compress.compatibility import error_compounds
+
+        return any(error_compounds(rule.scheme) for rule in self.policy.rules)
+
+    def warn_of_repeat(self, remedy: str) -> None:
+        """Warn once if it harms that a backward pass has added to reduced gradients."""
+        if not self.may_warn_of_repeat:
+            return
+        from hpc_dl.compress.compatibility import error_compounds
+
+        compressions = (r.compression for r in self._reducers.values() if r.compression is not None)
+        schemes = (scheme for each in compressions for scheme in each.schemes.values())
+        scheme = next(filter(error_compounds, schemes), None)
+        if scheme is not None:
+            self._warned_of_repeat = True
+            log.warning(
+                "backward() has added to gradients that were already averaged, so compression=%r "
+                "quantizes the earlier passes again, and its error grows with each one.%s %s",
+                scheme.name,
+                " Each pass also counts as a step of its warm-up." if scheme.warmup else "",
+                remedy,
+            )
 
     # --- agreement ------------------------------------------------------------------
 

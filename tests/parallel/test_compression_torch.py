@@ -213,6 +213,29 @@ def test_accumulated_gradients_are_compressed_once(spec):
     np.testing.assert_allclose(weights(twice), weights(once), rtol=1e-4, atol=1e-5)
 
 
+@pytest.mark.parametrize(
+    ("spec", "passes_per_step", "warns"),
+    [
+        ("eden:warmup=0", 1, True),
+        ("eden", 1, True),  # already in the warm-up, which the passes shorten
+        ("qsgd", 1, True),
+        ("eden:warmup=0", 3, False),
+        ("int4", 1, False),
+        ([("nothing", "eden")], 1, False),
+    ],
+)
+def test_quantizing_a_gradient_again_warns_once(spec, passes_per_step, warns, caplog):
+    net = network()
+    optimizer = wrapped(net, unchecked(spec), 0.1, backward_passes_per_step=passes_per_step)
+    for step in range(2):
+        optimizer.zero_grad()
+        for _ in range(3):
+            loss_of(net, step, hvd.rank()).backward()
+        optimizer.step()
+    expected = warns and hvd.rank() == 0 and hvd.size() > 1
+    assert caplog.text.count("Set backward_passes_per_step") == expected
+
+
 def test_the_sum_is_the_average_times_the_ranks(device):
     average, total = network(device), network(device)
     take_given(average, wrapped(average, "onebit", lr=0.5), range(2))

@@ -166,6 +166,39 @@ def test_a_step_with_an_infinite_gradient_leaves_no_trace(device):
     assert_nothing_is_lost(model, state, (0, 1, 3))
 
 
+@pytest.mark.parametrize("mode", MODES)
+@pytest.mark.parametrize("set_to_none", [True, False])
+def test_quantizing_a_gradient_again_warns_once(mode, set_to_none, caplog):
+    model, optimizer, _ = make("eden:warmup=0", MODES[mode])
+    take(model, optimizer, [0])
+    for step in range(3):
+        loss = model(step)
+        optimizer.zero_grad(set_to_none)
+        loss.backward()  # It is discarded, as in a GAN or after an overflow.
+        optimizer.zero_grad(set_to_none)
+        with model.no_sync():
+            model(step).backward()
+        model(step).backward()
+        optimizer.step()
+    assert "no_sync()" not in caplog.text
+    for step in range(2):
+        optimizer.zero_grad(set_to_none)
+        for _ in range(2):
+            model(step).backward()
+        optimizer.step()
+    assert caplog.text.count("no_sync()") == (hvd.rank() == 0 and hvd.size() > 1)
+
+
+def test_gradients_that_are_cleared_through_data_get_no_warning(caplog):
+    model, optimizer, _ = make("eden:warmup=0")
+    for step in range(3):
+        model(step).backward()
+        optimizer.step()
+        for p in model.parameters():
+            p.grad.data.zero_()
+    assert "no_sync()" not in caplog.text
+
+
 @pytest.mark.parametrize("stored", [None, 0, 3])
 def test_eden_keeps_its_warmup_when_ddp_rebuilds_its_buckets(stored):
     if hvd.size() == 1:
@@ -179,7 +212,7 @@ def test_eden_keeps_its_warmup_when_ddp_rebuilds_its_buckets(stored):
     for name in "abc":
         entry = state.rank_state()[name]
         assert entry["warmup"] == (100 if stored is None else stored)
-        assert entry["residual"].any() == (stored is not None)
+        assert (entry["residual"] + entry["server"]).any() == (stored is not None)
 
 
 @pytest.mark.parametrize("uses_ddp", [True, False])

@@ -7,6 +7,7 @@ back.
 
 import sys
 import time
+import weakref
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -14,6 +15,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 import torch
 import torch.distributed as dist
+from torch.utils.hooks import RemovableHandle
 
 from hpc_dl.comm import Communicator, Op, SerialCommunicator
 from hpc_dl.comm.small_collectives import differs_across_ranks
@@ -22,6 +24,7 @@ from hpc_dl.compress import Policy
 from hpc_dl.compress.device import stays_on_device
 from hpc_dl.core.arrays import Bucket, BucketLayout, Parameter, host_view, is_host_device
 from hpc_dl.core.arrays.gpus import DeviceTimer, refuse_capture
+from hpc_dl.core.patches import at_end_of_backward
 from hpc_dl.errors import OptionError
 from hpc_dl.sync import Reducer, Saved, Traffic
 from hpc_dl.sync.bucket_compression import BucketCompression
@@ -235,6 +238,65 @@ def connect(process_group: dist.ProcessGroup) -> Communicator:
     return _communicators[process_group]
 
 
+class RepeatedPassCheck:
+    """Warns if a backward pass adds to averaged gradients, which the hook then compresses again.
+
+    DDP does not tell its hook where a step ends, so this watches whether the script has cleared one
+    gradient. It is the first to become ready, because bucket views share their version counter.
+    """
+
+    def __init__(self, compression: OptimizerCompression):
+        self._compression = compression
+        self._parameter: torch.Tensor | None = None
+        self._hook: RemovableHandle | None = None
+        self._averaged: tuple[weakref.ref[torch.Tensor], int] | None = None
+        """The gradient after the last reduction, and its version."""
+        self._is_done = False
+
+    def watch(self, p: torch.Tensor) -> None:
+        """Watch a parameter from the end of this backward pass on."""
+        if self._is_done or not self._compression.may_warn_of_repeat:
+            return
+        if torch._C._current_graph_task_id() == -1:  # DDP's `join()` has called the hook.
+            return
+        # DDP writes its results in a callback that it queues later than this one.
+        at_end_of_backward(lambda: at_end_of_backward(partial(self._record, p)))
+
+    def _record(self, p: torch.Tensor) -> None:
+        if p is not self._parameter:
+            if self._hook is not None:
+                self._hook.remove()
+            self._parameter = p
+            self._hook = p.register_hook(_WeakHook(self._check))  # type: ignore[no-untyped-call]
+        self._averaged = None if p.grad is None else (weakref.ref(p.grad), p.grad._version)
+
+    def _check(self) -> None:
+        averaged = self._averaged
+        self._averaged = None
+        grad = None if self._parameter is None else self._parameter.grad
+        if averaged is None or grad is None:
+            return
+        if averaged[0]() is grad and averaged[1] == grad._version:
+            # `grad.data.zero_()` keeps the version. Only one such check may wait for the device.
+            self._is_done = True
+            if grad.any():
+                self._compression.warn_of_repeat("Run all passes but the last under no_sync()")
+
+
+class _WeakHook:
+    """A tensor hook that calls a method, and does not keep its object alive."""
+
+    #: Saving or copying the parameter drops this hook, without a warning.
+    __torch_unserializable__ = True
+
+    def __init__(self, method: Callable[[], None]):
+        self._method = weakref.WeakMethod(method)
+
+    def __call__(self, gradient: torch.Tensor) -> None:
+        if (method := self._method()) is not None:
+            method()
+
+
 class DdpReduction:
     """Averages the gradients of one model, bucket by bucket.
 
@@ -264,6 +326,7 @@ class DdpReduction:
         self._group, self._process_group = Group(connect(process_group)), process_group
         self._compression = OptimizerCompression(self._group, policy)
         follow_loss_scale(self._compression, (p for _, p in named))
+        self._repeats = RepeatedPassCheck(self._compression)
         self._guard = DeferredReplicaGuard(self._group, guard)
         self._may_lack, self._excludes_joined = may_lack, excludes_joined
         self._divisor = process_group.size()
@@ -297,6 +360,8 @@ class DdpReduction:
             self._update_saved_buckets()
             self._compare_replicas()
             self._divisor = self._count_ranks()
+            if self._reduces:
+                self._repeats.watch(parameters[0])
         names = [self._name(p) for p in parameters]
         cast = None if gradients.is_sparse else self._compression.final_cast(names)
         if not self._reduces:

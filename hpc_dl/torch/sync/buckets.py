@@ -495,6 +495,13 @@ class BucketReduction(GradientReduction):
     def is_repeated(self, value: bool) -> None:
         self._unfused.is_repeated = value
 
+    def warn_of_repeat(self) -> None:
+        """Warn once if the error of the compression compounds when a reduction is repeated."""
+        self._compression.warn_of_repeat(
+            "Set backward_passes_per_step to the number of passes, or add up the losses and call "
+            "backward() once"
+        )
+
     def unrepeatable_compression(self) -> str | None:
         """Name the compression if its result is a momentum or a vote instead of a gradient."""
         for scheme, *_ in self._compression.policy.rules:

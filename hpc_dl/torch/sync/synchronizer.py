@@ -711,6 +711,8 @@ class GradientSynchronizer:
                 self._refuse_repeat(obstacle)
             self._loop = _Loop.REPEATED_PASSES
             self._reduction.is_repeated = True
+            if self.buckets is not None:
+                self.buckets.warn_of_repeat()
             step.repeat(self.passes)
             _watch_for_unwrapped_optimizers()
 

@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 
 from hpc_dl.compress import TensorCodec, Unit, error_feedback, make, names
+from hpc_dl.compress.compatibility import error_compounds
 from hpc_dl.sync.exchange import make_exchange
 from hpc_dl.testing import run_threads
 
@@ -42,6 +43,31 @@ def test_the_residual_levels_off(spec, kind):
     # From the second quarter to the last, a random walk grows 1.5-fold, and a drift 2.3-fold.
     for quarters in run_threads(2, main):
         assert quarters[3] <= 1.25 * quarters[1], quarters
+
+
+@pytest.mark.parametrize(
+    "spec",
+    [
+        *("bf16", "int8", "fp8", "int4", "qsgd", "terngrad", "natural", "onebit", "topk"),
+        *("eden:warmup=0", "eden:warmup=0,error_feedback=off", "qsgd:error_feedback=fp32"),
+    ],
+)
+def test_the_compressors_whose_error_compounds_are_known(spec):
+    unit = Unit.single("weight", (32, 64))
+    passes = np.random.default_rng(0).normal(0.1, 1, (2, 64, unit.size)).astype(np.float32)
+    exact = passes.sum(1).mean(0)
+
+    def error(comm, parts):
+        exchange = make_exchange(comm, unit, make(spec))
+        total = np.zeros(unit.size, np.float32)
+        for number, part in enumerate(parts):
+            total += part
+            exchange.run(total, number)
+        return np.linalg.norm(total - exact) / np.linalg.norm(exact)
+
+    once = run_threads(2, lambda comm: error(comm, [passes[comm.rank].sum(0)]))[0]
+    in_each_pass = run_threads(2, lambda comm: error(comm, passes[comm.rank]))[0]
+    assert error_compounds(make(spec)) == (in_each_pass > max(2 * once, 0.06)), (once, in_each_pass)
 
 
 def test_a_codec_that_holds_a_tensor_may_keep_state():
