@@ -65,7 +65,8 @@ bench-throttled: horovod  ## step time on slow links, with and without compressi
 	$(PYTHON) benchmarks/throttled.py --picture docs/pictures/throttled.png
 
 bench-equal-loss: .venv/stamp-all  ## test loss against bytes on the wire, and time to a loss on a slow link (root)
-	$(PYTHON) benchmarks/equal_loss.py --workers 2 --workers 4 --picture docs/pictures/equal-loss.png
+	$(PYTHON) benchmarks/equal_loss.py --task text --task text-muon --task digits --picture docs/pictures/equal-loss.png
+	$(PYTHON) benchmarks/equal_loss.py --task classifier --task classifier-0.01 --task classifier-0.001 --task rare-classes
 	$(PYTHON) benchmarks/equal_loss.py --workers 8 --workers 32
 	$(PYTHON) benchmarks/equal_loss.py --time
 	$(PYTHON) benchmarks/equal_loss.py --time --rate 100mbit --rate 1gbit

@@ -25,6 +25,16 @@ payloads that ``traffic()`` counts, for the mean worker, for the busiest, and wi
 rules, which leave tensors under 64 KB uncompressed. ``ddp`` is one process of torch's DDP with the
 whole batch. ``ternary`` is the compressor of ``examples/plugin``. A ± is a standard error.
 
+``classifier`` and ``rare-classes`` also run on threads. Each trains one linear layer, ``head``,
+with AdamW's default β₂ of 0.999, where the other tasks have 0.95. ``classifier`` recognizes the 32
+most common tokens of Python's documentation in the last hidden states of distilgpt2, a few of whose
+features are very large; it downloads that model. Two variants have lower learning rates.
+``rare-classes`` has 1,000 Gaussian classes with Zipf's frequencies. The column "norm" is the median
+factor by which compression changes the norm of the averaged gradient, after any warm-up.
+
+All bytes are those of the whole run, and so include a compressor's warm-up. The rows with
+``eden:warmup=0`` show what ``eden`` sends after it.
+
 ``--method`` replaces the table's rows; it is a strategy, ``alone``, ``compression=SPEC``, or a
 strategy and a compression, as in ``"diloco:every=4 compression=int4"``.
 ``--results`` names a file of JSON lines that keeps every finished run, so that a later invocation
@@ -51,6 +61,7 @@ from typing import NamedTuple
 
 import printing
 
+from hpc_dl.compress import make
 from hpc_dl.launch.driver.request import Request, launch
 from hpc_dl.testing.hosts import Hosts
 
@@ -58,7 +69,7 @@ TRAINING = Path(__file__).with_name("workloads") / "equal_loss_training.py"
 THREADS = TRAINING.with_name("equal_loss_threads.py")
 #: The data of the tasks whose workers are threads.
 SMALL_TEXT = "small-text"
-ON_THREADS = (SMALL_TEXT, "small-words", "small-digits")
+ON_THREADS = (SMALL_TEXT, "small-words", "small-digits", "classifier", "rare-classes")
 WORKERS = (2, 4, 8, 16, 32)
 BASELINE, ALONE = "allreduce", "alone"
 
@@ -72,6 +83,7 @@ class Task(NamedTuple):
     lr: float
     beta1: float = 0.9
     """The momentum of AdamW."""
+    beta2: float = 0.95
 
 
 TASKS = {
@@ -84,6 +96,10 @@ TASKS = {
     "small-digits": Task("small-digits", "sgd", 512, 0.1),
     "small-text-muon": Task(SMALL_TEXT, "muon", 360, 0.12),
     "small-text-sgd": Task(SMALL_TEXT, "sgd", 360, 1.0),
+    "classifier": Task("classifier", "adamw", 400, 0.1, beta2=0.999),
+    "classifier-0.01": Task("classifier", "adamw", 400, 0.01, beta2=0.999),
+    "classifier-0.001": Task("classifier", "adamw", 400, 0.001, beta2=0.999),
+    "rare-classes": Task("rare-classes", "adamw", 600, 0.1, beta2=0.999),
 }
 
 
@@ -102,6 +118,8 @@ class Method(NamedTuple):
     """Whether vectors are compressed too; only for workers that are threads."""
     beta1: float | None = None
     """The momentum of AdamW, if it is not the task's."""
+    head: str = ""
+    """The compression of the output layer, if it has a rule of its own; only on threads."""
 
     def __str__(self) -> str:
         parts = [self.strategy] if self.compression == "none" or self.strategy != BASELINE else []
@@ -110,15 +128,21 @@ class Method(NamedTuple):
             parts.append(f"inner rate {self.lr:g}")
         if self.vectors:
             parts.append("vectors too")
+        if self.head:
+            parts.append(f"{self.head} for the head")
         if not self.monitor:
             parts.append("no monitor")
         return ", ".join(parts)
 
 
+#: ``eden`` in every step. Its default warm-up would be a large part of these short runs.
+EDEN_AT_ONCE = "eden:warmup=0"
+#: The methods that show what that warm-up is for.
+WARMUPS = [Method(BASELINE, x, seeds=3) for x in ("none", EDEN_AT_ONCE, "eden")]
 #: The methods that are compared on 8 and 32 workers.
 MANY_WORKERS = [
     Method("ddp", seeds=3),
-    Method(BASELINE, "eden", seeds=3),
+    Method(BASELINE, EDEN_AT_ONCE, seeds=3),
     Method(BASELINE, "int4"),
     Method("ddp", "powersgd:rank=4", seeds=3),
 ]
@@ -151,10 +175,12 @@ ROWS = {
     ("digits", 4): [Method(BASELINE), Method(ALONE, lr=0.05), Method("sparseloco")],
     ("text-muon", 2): [Method(BASELINE), Method("sparseloco")],
     ("small-text", 8): [*MANY_WORKERS, *(Method(BASELINE, x, seeds=3) for x in ("bf16", "int8"))],
-    ("small-text", 32): [*MANY_WORKERS, Method(BASELINE, "eden", seeds=3, vectors=True)],
+    ("small-text", 32): [*MANY_WORKERS, Method(BASELINE, EDEN_AT_ONCE, seeds=3, vectors=True)],
     **{(name, size): MANY_WORKERS for name in ("small-words", "small-digits") for size in (8, 32)},
     ("small-text-sgd", 8): [Method(BASELINE), Method(BASELINE, "dgc")],
     ("small-text-sgd", 32): [Method(BASELINE), Method(BASELINE, "dgc")],
+    **{(name, 2): WARMUPS for name in ("classifier", "classifier-0.01", "classifier-0.001")},
+    ("rare-classes", 2): [*WARMUPS, Method(BASELINE, "eden", seeds=3, head="int8")],
 }
 #: The rows of ``--time``. The first is the baseline.
 TIMED = [
@@ -165,7 +191,7 @@ TIMED = [
     Method("sparseloco:every=16,delay=16"),
 ]
 #: The rows of ``--time --rate``.
-RECOMMENDED = [Method(BASELINE), Method(BASELINE, "int8"), Method(BASELINE, "eden")]
+RECOMMENDED = [Method(BASELINE), Method(BASELINE, "int8"), Method(BASELINE, EDEN_AT_ONCE)]
 #: The link of ``--time``: its rate, and its one-way latency in seconds.
 RATE, LATENCY = "100mbit", 0.02
 #: The schedules that ``--time`` tries, relative to the baseline's. All are within one epoch.
@@ -190,6 +216,8 @@ class Run(NamedTuple):
     monitor: bool = True
     vectors: bool = False
     beta1: float = 0.9
+    beta2: float = 0.95
+    head: str = ""
 
 
 class Outcome(NamedTuple):
@@ -209,6 +237,8 @@ class Outcome(NamedTuple):
     """The bytes of the worker that sent the most."""
     by_default: float = math.nan
     """The bytes that a worker would send under the default rules of compression."""
+    norm: float = math.nan
+    """The median ratio of the norms of the compressed and the exact average, after any warm-up."""
 
 
 Outcomes = dict[Run, Outcome]
@@ -220,7 +250,7 @@ def runs_of(name: str, workers: int, method: Method) -> list[Run]:
     settings = (task.data, task.optimizer, workers, method.strategy, method.compression)
     first = Run(*settings, method.lr or task.lr, 0, task.steps, monitor=method.monitor)
     beta1 = task.beta1 if method.beta1 is None else method.beta1
-    first = first._replace(vectors=method.vectors, beta1=beta1)
+    first = first._replace(vectors=method.vectors, beta1=beta1, beta2=task.beta2, head=method.head)
     return [first._replace(seed=seed) for seed in range(method.seeds)]
 
 
@@ -299,6 +329,7 @@ class Point(NamedTuple):
     """The standard error of ``excess``."""
     other_savings: tuple[float, ...] = (math.nan, math.nan)
     """``saving`` for the busiest worker, and under the default rules."""
+    norm: float = math.nan
 
 
 def points(name: str, workers: int, methods: list[Method], outcomes: Outcomes) -> list[Point]:
@@ -313,7 +344,8 @@ def points(name: str, workers: int, methods: list[Method], outcomes: Outcomes) -
         accuracy = statistics.fmean(each.accuracy for each in own)
         error = standard_error([a.loss / b.loss for a, b in zip(own, baseline, strict=False)])
         others = [baseline[0].sent / (x or math.nan) for x in (own[0].busiest, own[0].by_default)]
-        found.append(Point(method, losses, accuracy, sent, excess, saving, error, tuple(others)))
+        point = Point(method, losses, accuracy, sent, excess, saving, error, tuple(others))
+        found.append(point._replace(norm=statistics.fmean(each.norm for each in own)))
     return found
 
 
@@ -327,7 +359,7 @@ def standard_error(values: list[float]) -> float:
 def table(name: str, workers: int, found: list[Point]) -> printing.Results:
     """Return the table of a task."""
     rows = []
-    for method, losses, accuracy, sent, excess, saving, error, others in found:
+    for method, losses, accuracy, sent, excess, saving, error, others, _ in found:
         if math.isnan(sent):
             rows.append([str(method), "", "refused", *[""] * 6])
             continue
@@ -342,7 +374,12 @@ def table(name: str, workers: int, found: list[Point]) -> printing.Results:
         *("method", "seeds", "test loss", "vs. baseline", "accuracy"),
         *("MB/host", "fewer bytes", "busiest", "default rules"),
     )
-    return printing.Results(f"{name}, {workers} workers", columns, rows)
+    if any(math.isfinite(point.norm) for point in found):
+        columns += ("norm",)
+        for row, point in zip(rows, found, strict=True):
+            row.append(f"{point.norm:.2f}" if math.isfinite(point.norm) else "")
+    title = f"{name}, {workers} workers; bytes include any warm-up"
+    return printing.Results(title, columns, rows)
 
 
 def draw(panels: dict[tuple[str, int], list[Point]], path: Path) -> None:
@@ -418,7 +455,7 @@ def time_to_loss(
 
 def given_methods(options: argparse.Namespace) -> list[Method]:
     """Return the methods of ``--method``."""
-    parts = (spec.partition("compression=") for spec in options.method)
+    parts = (spec.partition("compression=") for spec in options.method or [])
     return [
         Method(strategy.strip() or BASELINE, compression or "none", options.lr)
         for strategy, _, compression in parts
@@ -460,6 +497,8 @@ def main() -> None:
         parser.error("--lr needs --method")
     if options.time and any((options.task, options.workers, options.seeds, options.beta1)):
         parser.error("--time trains one seed of text; use only --method and --rate to select")
+    if options.time and any(make(m.compression).warmup for m in given_methods(options)):
+        parser.error("--time would time the uncompressed warm-up; add warmup=0 to the compression")
     if options.rate and not options.time:
         parser.error("--rate needs --time")
     with tempfile.TemporaryDirectory() as folder:
@@ -475,7 +514,7 @@ def main() -> None:
             if not rows:
                 parser.error("no table has this --task and --workers; give rows with --method")
             if any(workers > 4 and TASKS[name].data not in ON_THREADS for name, workers in rows):
-                parser.error("only the small- tasks have batches for more than 4 workers")
+                parser.error("only the tasks on threads have batches for more than 4 workers")
             runs = (run for key in rows for method in rows[key] for run in runs_of(*key, method))
             outcomes = complete(runs, results)
             panels = {key: points(*key, methods, outcomes) for key, methods in rows.items()}

@@ -11,6 +11,7 @@ Peers are hpc_dl over MPI with every compressor (any spec may be given), ``auto`
 ``alone``, without any reduction; raw Horovod (``horovod``, ``horovod fp16``); and torch's
 DistributedDataParallel over gloo with its hooks (``ddp``, ``ddp fp16``, ``ddp powersgd:rank=4``),
 with that of hpc_dl (``ddp comm_hook powersgd:rank=4``), and with none (``ddp alone``).
+``eden`` skips its default warm-up, so its bytes and times are those of later steps.
 Each peer trains by itself, one after the other, in every round; figures are medians with their
 quartiles, of the slowest rank in each step. CPU time is the mean over the ranks. Multiplied by
 the number of hosts per core, it is a lower bound of the step time on any link.

@@ -5,7 +5,7 @@
 
 The workers exchange one 512 x 1024 matrix of independent normal values, for one step or round. Each
 figure is the bytes of a float32 all-reduce in every step, divided by the mean of the workers'
-counters, which exclude control messages and network headers.
+counters, which exclude control messages, network headers and any warm-up.
 
 The workers are threads. Above ``--most-threads``, only the first one runs, and a simulated
 communicator answers as if the others had sent the same. That requires equal shards, which 128, 256
@@ -25,6 +25,7 @@ from printing import Results, markdown
 from hpc_dl import strategies
 from hpc_dl.comm import Communicator
 from hpc_dl.compress import Scheme, Unit, make, policy_of
+from hpc_dl.compress.policy import without_default_warmups
 from hpc_dl.compress.scheme import scheme_of
 from hpc_dl.strategies.base import Setting
 from hpc_dl.sync.auto.cost import SimulatedCommunicator
@@ -72,7 +73,8 @@ def bytes_per_step(strategy: str, scheme: Scheme, comm: Communicator) -> float:
     if not strategy:
         return make_exchange(comm, UNIT, scheme).run(noise(comm.rank), LATE)
     options = strategies.make(strategy)
-    runner = options.begin(Setting(RandomModel(comm.rank), Group(comm), policy_of(scheme), "bytes"))
+    policy = without_default_warmups(policy_of(scheme))
+    runner = options.begin(Setting(RandomModel(comm.rank), Group(comm), policy, "bytes"))
     for _ in range(options.every):
         runner.step(1.0)
     return runner.traffic().bytes_sent / options.every

@@ -22,7 +22,9 @@ import numpy as np
 import torch
 import torch.distributed as dist
 from equal_loss_training import (
+    Classifier,
     Digits,
+    RareClasses,
     Text,
     adamw,
     evaluate,
@@ -40,6 +42,7 @@ from hpc_dl.comm import Communicator, Op
 from hpc_dl.comm.threads import run_threads
 from hpc_dl.compress import Policy, Segment, Unit, only, policy_of
 from hpc_dl.compress.compatibility import OptimizerTraits, check_optimizer, family_of
+from hpc_dl.compress.policy import longest_warmup
 from hpc_dl.core.arrays import Parameter
 from hpc_dl.errors import OptionError
 from hpc_dl.strategies.session import check_compression
@@ -53,6 +56,8 @@ TASKS = {
     "small-text": functools.partial(Text, width=32, context=16, batch_size=256),
     "small-words": functools.partial(Text, width=32, context=16, batch_size=64, by_word=True),
     "small-digits": Digits,
+    "classifier": Classifier,
+    "rare-classes": RareClasses,
 }
 #: The strategies under which every worker takes a local step in every step, as stacking requires.
 STRATEGIES = ("diloco", "sparseloco", "local_sgd")
@@ -86,15 +91,17 @@ class Replicas:
         torch.manual_seed(run.seed)
         self.task = TASKS[run.task](run.seed)
         self.stacks, _ = torch.func.stack_module_state([self.task.model] * count)
+        self.norms: list[float] = []
+        """For each step, the norm of the compressed average divided by that of the exact one."""
         self._count = count
         self._workers = run.workers
         stacks = list(self.stacks.values())
         if run.optimizer == "muon":
             hidden = {p: None for n, p in self.stacks.items() if "blocks" in n and p.ndim == 3}
             others = [p for p in stacks if p not in hidden]
-            self.optimizers = [StackedMuon(list(hidden), run.lr), adamw(others, run.lr, run.beta1)]
+            self.optimizers = [StackedMuon(list(hidden), run.lr), adamw(others, run)]
         elif run.optimizer == "adamw":
-            self.optimizers = [adamw(stacks, run.lr, run.beta1)]
+            self.optimizers = [adamw(stacks, run)]
         else:
             self.optimizers = [sgd(stacks, run.lr, policy)]
         self._schedules = [linear_schedule(each, run.steps) for each in self.optimizers]
@@ -153,13 +160,15 @@ class Worker:
             function()
         self._comm.barrier()
 
-    def _make_reducer(self, policy: Policy) -> Reducer:
+    def _make_reducer(self, policy: Policy, clock: Callable[[], int] | None = None) -> Reducer:
         parameters = [Parameter(s.name, s.shape, self.dtype) for s in reversed(self.unit.segments)]
-        return make_reducer(self._comm, parameters, Op.AVERAGE, BUCKET_BYTES, policy=policy)
+        return make_reducer(
+            self._comm, parameters, Op.AVERAGE, BUCKET_BYTES, policy=policy, clock=clock
+        )
 
-    def count_step(self, policy: Policy) -> int:
-        """Return the bytes that one step sends under a policy, without training."""
-        reducer = self._make_reducer(policy)
+    def count_step(self, policy: Policy, step: int) -> int:
+        """Return the bytes that a step sends under a policy, without training."""
+        reducer = self._make_reducer(policy, lambda: step)
         for view in reducer.views().values():
             view[:] = np.random.default_rng(self._comm.rank).normal(size=view.shape)
         reducer.finish()
@@ -174,7 +183,13 @@ class Worker:
             gradients = {name: stacks[name].grad.numpy()[self._comm.rank] for name in views}
             for name, gradient in gradients.items():
                 views[name][:] = gradient.reshape(-1)
+            if self._comm.rank == 0:
+                exact = math.hypot(*(stack.grad.mean(0).norm() for stack in stacks.values()))
             reducer.finish()
+            if self._comm.rank == 0:
+                self._replicas.norms.append(
+                    math.hypot(*map(np.linalg.norm, views.values())) / exact
+                )
             for name, gradient in gradients.items():
                 gradient[...] = views[name].reshape(gradient.shape)
             self.apply()
@@ -231,7 +246,10 @@ def train(run: SimpleNamespace) -> dict[str, Any]:
     compression = run.compression
     if compression == "ternary":  # The example plugin need not be installed.
         compression = runpy.run_path(str(PLUGIN))["Ternary"]()
-    policy = policy_of([only("*", compression, min_bytes=0, min_ndim=0 if run.vectors else 2)])
+    rules = [("head.*", run.head)] if run.head else []
+    rules.append(("*", compression))
+    min_ndim = 0 if run.vectors else 2
+    policy = policy_of([only(*rule, min_bytes=0, min_ndim=min_ndim) for rule in rules])
     replicas = Replicas(run, count, policy)
     strategy = None if run.strategy in ("allreduce", "alone") else strategies.make(run.strategy)
     if strategy is None:
@@ -252,9 +270,15 @@ def train(run: SimpleNamespace) -> dict[str, Any]:
     sent = run_threads(count, on_rank)
     traffic = {"sent": statistics.fmean(sent), "busiest": max(sent)}
     if strategy is None:
-        default = policy_of(compression)
-        step = run_threads(count, lambda comm: Worker(replicas, comm).count_step(default))
-        traffic["by_default"] = run.steps * statistics.fmean(step)
+        default = policy_of(rules)
+        warmup = min(run.steps, longest_warmup(policy))
+
+        def count_run(comm: Communicator) -> int:
+            first, later = (Worker(replicas, comm).count_step(default, n) for n in (0, warmup))
+            return warmup * first + (run.steps - warmup) * later
+
+        traffic["by_default"] = statistics.fmean(run_threads(count, count_run))
+        traffic["norm"] = statistics.median(replicas.norms[warmup:] or [1.0])
     replicas.task.model.load_state_dict({name: p[0] for name, p in replicas.stacks.items()})
     return traffic | evaluate(replicas.task)
 

@@ -15,7 +15,7 @@ import re
 import sys
 import sysconfig
 import time
-from collections import Counter
+from collections import Counter, OrderedDict
 from collections.abc import Iterable
 from pathlib import Path
 from types import SimpleNamespace
@@ -157,15 +157,76 @@ class Digits:
         return shifts[torch.arange(len(images)), :, row, column] + noise
 
 
+@functools.cache
+def hidden_states() -> Batch:
+    """Return distilgpt2's last hidden states at the 32 most common tokens, and their classes."""
+    from transformers import AutoModel, AutoTokenizer
+
+    name = "distilbert/distilgpt2"
+    text = bytes((documentation()[:120_000] + 32).tolist()).decode()
+    tokens = torch.tensor(AutoTokenizer.from_pretrained(name)(text, verbose=False)["input_ids"])
+    windows = tokens.unfold(0, 64, 64)[:320]
+    common = windows.flatten().bincount().argsort(descending=True, stable=True)[:32]
+    with torch.random.fork_rng(), torch.no_grad():
+        model = AutoModel.from_pretrained(name).eval()
+        states = torch.cat([model(part).last_hidden_state for part in windows.split(16)])
+    places, classes = (windows.reshape(-1, 1) == common).nonzero().unbind(1)
+    return states.flatten(0, 1)[places], classes
+
+
+class Classifier:
+    """Recognize tokens in the features of a pretrained model, of which a few are very large."""
+
+    batch_size = 128
+
+    def __init__(self, seed: int):
+        states, classes = hidden_states()
+        self.model = nn.Sequential(OrderedDict(head=nn.Linear(states.shape[1], 32)))
+        held_out = torch.arange(len(states)) // 64 % 5 == 4
+        self.test = states[held_out], classes[held_out]
+        self._states = states[~held_out]
+        self._classes = classes[~held_out]
+        self._generator = torch.Generator().manual_seed(seed)
+
+    def next_batch(self) -> Batch:
+        """Return the global batch of the next step."""
+        chosen = torch.randint(len(self._states), (self.batch_size,), generator=self._generator)
+        return self._states[chosen], self._classes[chosen]
+
+
+class RareClasses:
+    """Separate 1,000 Gaussian classes with Zipf's frequencies, so that most miss a given batch."""
+
+    batch_size = 128
+
+    def __init__(self, seed: int):
+        self.model = nn.Sequential(OrderedDict(head=nn.Linear(64, 1000)))
+        self._generator = torch.Generator().manual_seed(1000)
+        self._means = torch.randn(1000, 64, generator=self._generator)
+        self._frequencies = 1 / torch.arange(1, 1001)
+        self.test = self._draw(16_384)
+        self._generator.manual_seed(seed)
+
+    def next_batch(self) -> Batch:
+        """Return the global batch of the next step."""
+        return self._draw(self.batch_size)
+
+    def _draw(self, count: int) -> Batch:
+        classes = torch.multinomial(self._frequencies, count, True, generator=self._generator)
+        noise = 0.5 * torch.randn(count, 64, generator=self._generator)
+        return self._means[classes] + noise, classes
+
+
 def sgd(parameters: Iterable[Tensor], lr: float, policy: Policy) -> torch.optim.SGD:
     """Return SGD with Nesterov momentum, unless the compression applies the momentum."""
     momentum = 0.0 if policy.takes_momentum else 0.9
     return torch.optim.SGD(parameters, lr, momentum, nesterov=momentum > 0)
 
 
-def adamw(parameters: Iterable[Tensor], lr: float, beta1: float) -> torch.optim.AdamW:
-    """Return AdamW with the usual options of language models."""
-    return torch.optim.AdamW(parameters, lr, betas=(beta1, 0.95), weight_decay=0.1, fused=True)
+def adamw(parameters: Iterable[Tensor], run: SimpleNamespace) -> torch.optim.AdamW:
+    """Return AdamW with a run's rate and betas, and the weight decay of language models."""
+    betas = (run.beta1, run.beta2)
+    return torch.optim.AdamW(parameters, run.lr, betas, weight_decay=0.1, fused=True)
 
 
 def local_optimizers(run: SimpleNamespace, model: nn.Module) -> list[torch.optim.Optimizer]:
@@ -173,11 +234,11 @@ def local_optimizers(run: SimpleNamespace, model: nn.Module) -> list[torch.optim
     if run.optimizer == "sgd":
         return [sgd(model.parameters(), run.lr, policy_of(run.compression))]
     if run.optimizer == "adamw":
-        return [adamw(model.parameters(), run.lr, run.beta1)]
+        return [adamw(model.parameters(), run)]
     hidden = {p: None for p in model.blocks.parameters() if p.ndim == 2}
     return [
         torch.optim.Muon(list(hidden), run.lr, adjust_lr_fn="match_rms_adamw"),
-        adamw([p for p in model.parameters() if p not in hidden], run.lr, run.beta1),
+        adamw([p for p in model.parameters() if p not in hidden], run),
     ]
 
 
@@ -188,7 +249,7 @@ def linear_schedule(optimizer: torch.optim.Optimizer, steps: int) -> LambdaLR:
 
 
 @torch.no_grad()
-def evaluate(task: Text | Digits) -> dict[str, float]:
+def evaluate(task: Text | Digits | Classifier | RareClasses) -> dict[str, float]:
     """Return the test loss and accuracy of a task's model."""
     inputs, targets = task.test
     logits = torch.cat([task.model(part) for part in inputs.split(128)]).flatten(0, -2)

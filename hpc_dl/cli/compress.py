@@ -71,7 +71,7 @@ def list_command(as_json: bool, sizes: tuple[int, ...] = SIZES) -> None:
     out.print(table)
     out.print("\nrecommended: bf16, then int8, then eden with Adam; take the first that suffices")
     out.print("the others are for research, and most of them cost more loss")
-    out.print(f"\ncompression ratios, for matrices of {SHAPE[0]} x {SHAPE[1]}:")
+    out.print(f"\ncompression ratios, for matrices of {SHAPE[0]} x {SHAPE[1]}, after any warm-up:")
     out.print(f"  ratio           of one rank's encoding, in a job of {RANKS} ranks")
     out.print("  on N            of the traffic among N ranks, against an all-reduce")
     out.print("\nwith gradients on an accelerator:")

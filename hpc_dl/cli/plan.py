@@ -167,7 +167,8 @@ def command(
 
     Otherwise the model is approximated by square matrices of up to 1024 x 1024. Compression costs
     are measured on this machine, and the network is modeled by a bandwidth per node and a latency
-    per message. compression="auto" logs the same table for the measured network.
+    per message. compression="auto" logs the same table for the measured network. Bytes and times
+    are those of a step after any warm-up.
 
     \b
     Examples:

@@ -323,7 +323,8 @@ def _table_rows(summary: Mapping[str, Any]) -> list[tuple[str, str]]:
     if "bytes_sent" in summary:
         sent, dense = summary["bytes_sent"], summary.get("bytes_dense", 0)
         less = f", {dense / sent:.1f} times less than float32" if 0 < sent < dense else ""
-        found.append(("sent by each rank", f"{sent / 1e6:,.1f} MB of gradients{less}"))
+        text = f"{sent / 1e6:,.1f} MB of gradients{less}, including any warm-up"
+        found.append(("sent by each rank", text))
     if "weights_digest" in summary:
         found.append(("weights", str(summary["weights_digest"])[:16]))
     return found

@@ -9,7 +9,7 @@ class Traffic(NamedTuple):
 
     The bytes of an all-reduce are derived from its size, as if each rank had its own link. Ranks
     that share a node reduce within it first, so less than their sum leaves the node. Hierarchical
-    compression counts only the bytes between nodes.
+    compression counts only the bytes between nodes. The steps of a warm-up are included.
     """
 
     steps: int

@@ -49,6 +49,18 @@ def test_losses_are_compared_with_the_baseline_of_the_same_seeds(load: Any) -> N
     ]
 
 
+def test_the_tasks_of_edens_warmup_have_adams_defaults_and_show_the_norm(load: Any) -> None:
+    bench = load("equal_loss")
+    methods = bench.ROWS["rare-classes", 2]
+    runs = [run for method in methods for run in bench.runs_of("rare-classes", 2, method)]
+    assert {(run.beta1, run.beta2) for run in runs} == {(0.9, 0.999)}
+    outcomes = {run: bench.Outcome(1.0, 1.0, 1e6, norm=1.5) for run in runs}
+    assert len(outcomes) == 3 * len(methods)
+    rows = bench.table("rare-classes", 2, bench.points("rare-classes", 2, methods, outcomes)).rows
+    names = ["allreduce", "eden:warmup=0", "eden", "eden, int8 for the head"]
+    assert [(row[0], row[-1]) for row in rows] == [(name, "1.50") for name in names]
+
+
 def test_runs_in_the_file_of_results_are_not_trained_again(load: Any, tmp_path: Path) -> None:
     bench = load("equal_loss")
     (run,) = bench.runs_of("digits", 4, bench.Method("diloco"))

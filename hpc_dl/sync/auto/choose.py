@@ -228,7 +228,8 @@ class Chooser:
         """Log the predictions behind the first choice, or the measured times behind a later one."""
         if self._current < 0:
             log.info(
-                "compression=auto: a step takes %.2f ms without compression; predicted:\n%s%s",
+                "compression=auto: a step takes %.2f ms without compression; "
+                "predicted, after any warm-up:\n%s%s",
                 step * 1e3,
                 render_table(self._predictions, self._predictions[fastest]),
                 "" if chosen == fastest else f"\ntried: {self._names[chosen]}",
