@@ -291,6 +291,11 @@ def test_a_scaler_sees_the_overflow_of_a_gradient_that_backward_left_local(optio
 
 @pytest.mark.parametrize("sparse", [False, True])
 def test_each_pass_leaves_the_gradients_of_ddp(sparse, tmp_path):
+    # With torch 2.5, the sparse case has hung on a busy machine, and the cause is not confirmed.
+    # If it recurs, look for a rank that is freeing `ddp`: until pytorch/pytorch#154976, the group's
+    # destructor joined Gloo's threads with the GIL held, which they need to free a tensor. That
+    # would also defeat `prevent_ddp_deadlock`. The DDP half alone did not hang in 100 rounds on two
+    # ranks that shared a busy core.
     def make():
         torch.manual_seed(0)
         return nn.Sequential(nn.Embedding(9, 3, sparse=sparse), nn.Linear(3, 1))

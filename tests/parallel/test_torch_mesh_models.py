@@ -62,6 +62,7 @@ def tiny():
         pytest.skip("the tiny models have two layers and two key-value heads")
     yield language_models
     optimizer_guard.remove()
+    _meshes.clear()
     if dist.is_initialized():  # Other tests make groups of their own.
         dist.destroy_process_group()
 
@@ -78,8 +79,23 @@ def saved(model, folder):
     return folder / "model"
 
 
+_meshes = {}
+
+
+def mesh_of(pipeline=1, tensor=1, shard=1):
+    """Return this file's one mesh of a layout.
+
+    Each new mesh creates process groups, whose threads would add up to hundreds per rank.
+    Destroying the groups after each test is not enough, since some of Gloo's threads outlive that.
+    """
+    layout = pipeline, tensor, shard
+    if layout not in _meshes:
+        _meshes[layout] = hvd.mesh(*layout)
+    return _meshes[layout]
+
+
 def meshes():
-    return [hvd.mesh(*layout) for layout in LAYOUTS[hvd.size()]]
+    return [mesh_of(*layout) for layout in LAYOUTS[hvd.size()]]
 
 
 @pytest.mark.parametrize("kind", MODELS)
@@ -122,7 +138,7 @@ def test_replicas_of_a_split_model_train_like_one_process(split, scheme, tiny, f
     source, reference = saved(alone, folder), tiny.train_alone(alone, 3, 16)
     compression = scheme if scheme == "none" else only("*", scheme, min_bytes=0)
     options = {"microbatches": 2, "compression": compression, "device": device}
-    model = hvd.parallelize(source, hvd.mesh(**{split: 2}), **options)
+    model = hvd.parallelize(source, mesh_of(**{split: 2}), **options)
     tiny.train(model, tiny.adam(model), range(3), reference, 16)
     assert scheme == "none" or model.compression.traffic().steps == 3
 
@@ -130,7 +146,7 @@ def test_replicas_of_a_split_model_train_like_one_process(split, scheme, tiny, f
 def test_pipelines_as_workers_equal_whole_models_and_resume(tiny, folder):
     if hvd.size() != 4:
         pytest.skip("needs two replicas of two ranks")
-    mesh, strategy = hvd.mesh(pipeline=2), "diloco:every=2"
+    mesh, strategy = mesh_of(pipeline=2), "diloco:every=2"
     whole = tiny.tiny_model("gpt2")
     source = saved(whole, folder)
     reference = hvd.DistributedOptimizer(tiny.adam(whole), strategy=strategy, process_set=mesh.data)
@@ -283,10 +299,10 @@ def test_bad_layouts_are_refused_before_any_weights_are_read(tiny, folder):
         ({"shard": 2}, "found neither model.safetensors nor"),
     ]:
         with pytest.raises(OptionError, match=message):
-            hvd.parallelize(folder, hvd.mesh(**layout))
+            hvd.parallelize(folder, mesh_of(**layout))
     config = tiny.tiny_config("llama", num_hidden_layers=2)
     with pytest.raises(OptionError, match="only 2 blocks; use schedule='1f1b'"):
-        hvd.parallelize(config, hvd.mesh(pipeline=2), schedule="interleaved")
+        hvd.parallelize(config, mesh_of(pipeline=2), schedule="interleaved")
 
 
 def test_files_that_do_not_fit_raise_on_all_ranks(tiny, folder):
