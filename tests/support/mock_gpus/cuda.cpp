@@ -30,6 +30,8 @@ struct CUstream_st {
   int device = 0, priority = 0;
   std::deque<std::function<void()>> pending;  // The first is running.
   bool has_thread = false;
+  // One for each stream, or every kernel would wake the threads of all streams.
+  std::condition_variable has_work;
 };
 struct Mark {
   bool reached = false;
@@ -52,7 +54,7 @@ struct Block {
 
 struct State {
   std::mutex mutex;
-  std::condition_variable changed;
+  std::condition_variable changed;  // A mark has been reached.
   std::vector<int> visible;  // The physical number of each device.
   std::set<int> contexts;
   CUstream_st defaults[MOST_DEVICES];
@@ -186,14 +188,13 @@ bool exists(int number) { return number >= 0 && number < int(state().visible.siz
 
 void serve(CUstream_st* stream) {
   for (Lock lock(state().mutex);;) {
-    state().changed.wait(lock, [&] { return !stream->pending.empty(); });
+    stream->has_work.wait(lock, [&] { return !stream->pending.empty(); });
     auto work = std::move(stream->pending.front());
     lock.unlock();
     work();
     work = nullptr;
     lock.lock();
     stream->pending.pop_front();
-    state().changed.notify_all();
   }
 }
 
@@ -281,7 +282,7 @@ void mock::enqueue(cudaStream_t handle, std::function<void()> work, bool blocks)
     state().streams.push_back(stream);
     std::thread(serve, stream).detach();
   }
-  state().changed.notify_all();
+  stream->has_work.notify_one();
 }
 void mock::drain(cudaStream_t stream) {
   auto mark = std::make_shared<Mark>();
