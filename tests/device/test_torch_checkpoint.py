@@ -175,14 +175,15 @@ def test_telling_accumulation_from_measurement_waits_only_for_a_save(
     syncs = []
     with Checkpointer(folder, every_steps=10).track(model=model, optimizer=optimizer) as checkpoint:
         for step in range(1, 13):
-            with counted() as counts:
+            with counted() as backward:
                 if is_measured or step % 4 == 1:
                     model.zero_grad(set_to_none=False)
                 model(x).sum().backward()
-                if step % 4 == 0 and not is_measured:
-                    optimizer.step()
+            if step % 4 == 0 and not is_measured:
+                optimizer.step()  # The first one waits, to compare the replicas.
+            with counted() as report:
                 checkpoint.step()
-            syncs.append(counts.syncs)
+            syncs.append(backward.syncs + report.syncs)
     assert not any(syncs[1:9]), syncs
     assert {int(path.name[5:14]) for path in folder.glob("step-*")} == {saved}
 

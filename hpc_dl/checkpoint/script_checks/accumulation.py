@@ -62,7 +62,7 @@ class _ClearingProbe:
         if is_cleared is None:
             return None
         gradient = getattr(self._parameter(), "grad", None)
-        if found is not None and gradient is found and found._version == version:
+        if found is not None and found._version == version and gradient is found:
             return True  # ``torch.autograd.grad`` runs the hook, but accumulates nothing.
         return HostCopy([is_cleared]) if is_device_tensor(is_cleared) else bool(is_cleared)
 

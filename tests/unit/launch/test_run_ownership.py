@@ -569,3 +569,31 @@ def test_an_edited_run_may_train_in_a_fit_without_our_callback() -> None:
             check=False,
         )
         assert (done.returncode, "nothing was trained" in done.stderr) == (0, warns), done.stderr
+
+
+FINISHED_FIT = """
+import keras, numpy as np
+import hpc_dl.keras as hvd
+from hpc_dl.checkpoint import Checkpointer
+hvd.init()
+x, model = np.ones((4, 1)), keras.Sequential([keras.Input((1,)), keras.layers.Dense(1)])
+model.compile(hvd.DistributedOptimizer(keras.optimizers.SGD()), "mse")
+with Checkpointer("checkpoints").track(model=model) as checkpoint:
+    done = checkpoint.restore() or 0
+    saves = hvd.callbacks.CheckpointCallback(checkpoint, done)
+    model.fit(x, x, epochs=2, initial_epoch=done, callbacks=[saves])
+"""
+
+
+@pytest.mark.slow
+def test_a_finished_fit_saves_again_and_keeps_the_author() -> None:
+    Path("train.py").write_text(FINISHED_FIT)
+    for argument in ("--train", "--evaluate"):
+        subprocess.run(
+            [sys.executable, "-m", "hpc_dl.cli", "launch", "-n", "1", "train.py", argument],
+            env=os.environ | {"PATH": os.defpath, "KERAS_BACKEND": "tensorflow"},
+            timeout=180,
+            check=True,
+        )
+    assert edits.TRAINED_KEY in newest_facts()
+    assert newest_facts()["command"] == "train.py --train"
