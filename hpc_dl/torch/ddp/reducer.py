@@ -267,7 +267,7 @@ class RepeatedPassCheck:
             if self._hook is not None:
                 self._hook.remove()
             self._parameter = p
-            self._hook = p.register_hook(_WeakHook(self._check))  # type: ignore[no-untyped-call]
+            self._hook = p.register_hook(_WeakHook(self._check))
         self._averaged = None if p.grad is None else (weakref.ref(p.grad), p.grad._version)
 
     def _check(self) -> None:
