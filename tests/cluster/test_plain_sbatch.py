@@ -174,8 +174,19 @@ class Job:
         (found,) = json.loads(self.hpc_dl("status", "--json", task=task))
         return found
 
-    def wait_for(self, text: str) -> None:
-        assert wait_until(lambda: text in self.log, TIMEOUT), self.log
+    def wait_for(self, text: str, times: int = 1) -> None:
+        assert wait_until(lambda: self.log.count(text) >= times, TIMEOUT), self.log
+
+    def wait_for_checkpoint(self) -> None:
+        saved = self.folder / "checkpoints"
+        assert wait_until(lambda: any(saved.glob("*/manifest.json")), TIMEOUT), self.log
+
+    def set_time_limit(self, minutes: int) -> None:
+        self.cluster.slurm("scontrol", "update", f"JobId={self.id}", f"TimeLimit={minutes}")
+
+    def nodes(self) -> list[str]:
+        listed = (self.run / "slurm/nodes").read_text().strip()
+        return self.cluster.slurm("scontrol", "show", "hostnames", listed).split()
 
     def warn(self, start: int = 0) -> None:
         """Send what Slurm sends before the time limit, once this start is ready for it."""
@@ -208,6 +219,42 @@ def edited(path: Path, old: str, new: str) -> Path:
     assert old in text
     path.write_text(text.replace(old, new))
     return path
+
+
+def preempt_all(cluster: Cluster) -> None:
+    """Submit a short job of a higher priority that needs every node of the partition."""
+    urgent = ("--partition=high", "--nodes=4", "--exclusive", "--output=/dev/null", "--wrap=true")
+    cluster.slurm("sbatch", *urgent)
+
+
+@pytest.mark.promise("Slurm jobs resume", "exec hpc-dl supervise srun python train.py")
+def test_a_time_limit_a_preemption_and_a_dead_node_do_not_change_the_weights(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    job = Job(cluster, tmp_path / "job", "srun", TORCH, slow_starts=3)
+    control = Job(cluster, tmp_path / "control", "minimal", TORCH)
+    job.wait_for_checkpoint()
+    job.set_time_limit(5)  # Slurm's warning is now due, however slow the start-up was.
+    job.wait_for("saved; requeued")
+    job.set_time_limit(60)
+    control.ends_as("COMPLETED", 0)
+
+    job.wait_for("resuming after step")
+    preempt_all(cluster)
+    job.wait_for("resuming after step", times=2)
+    lost = job.nodes()[1]
+    cluster.power_off(lost)
+    try:
+        job.ends_as("COMPLETED", 3)
+    finally:
+        cluster.power_on(lost)
+
+    at_time_limit, at_preemption = job.saved_steps()
+    resumed = [int(step) for step in re.findall(r"resuming after step (\d+)", job.log)]
+    assert resumed[:2] == [at_time_limit, at_preemption], job.log
+    assert len(resumed) == 3, job.log
+    assert (job.run / "slurm/excluded").read_text().split() == [lost]
+    assert job.weights() == control.weights()
 
 
 def test_a_job_is_requeued_only_if_it_has_stopped_on_the_warning(
@@ -344,8 +391,7 @@ def test_a_preempted_job_continues(cluster: Cluster, tmp_path: Path) -> None:
     script = edited(tmp_path / "a", "@300", "@14300")
     job = Job(cluster, tmp_path / "job", script, NUMPY, "--signal=B:USR1@300", slow_starts=1)
     job.wait_for("ready 0")
-    urgent = ("--partition=high", "--nodes=4", "--exclusive", "--output=/dev/null", "--wrap=true")
-    cluster.slurm("sbatch", *urgent)
+    preempt_all(cluster)
     job.wait_for("weights")
     assert f"resuming after step {job.saved_steps()[0]}," in job.log
 
@@ -484,25 +530,18 @@ def test_a_time_limit_a_dead_node_and_a_hang_do_not_change_the_weights(
     options = {"slow_starts": 2, "image": image, "HPC_DL_HANG_TIMEOUT": "90"}
     jobs = [Job(cluster, tmp_path / name, name, source, **options) for name in scripts]
 
-    def update(job: Job, setting: str) -> None:
-        cluster.slurm("scontrol", "update", f"JobId={job.id}", setting)
-
-    def newest(job: Job) -> list[Path]:
-        return sorted(job.folder.glob("checkpoints/*/manifest.json"))[-1:]
-
     for job in jobs:
         (job.folder / "hang").touch()
-        assert wait_until(lambda job=job: newest(job), TIMEOUT), job.log
-        update(job, "TimeLimit=5")  # Slurm's warning is now due, however slow the start-up was.
+        job.wait_for_checkpoint()
+        job.set_time_limit(5)  # Slurm's warning is now due, however slow the start-up was.
     for job in jobs:
         job.wait_for("saved; requeued")
-        update(job, "TimeLimit=60")
+        job.set_time_limit(60)
     for job in jobs:
         job.wait_for("resuming after step")
     lost = set()
     for job in jobs:
-        listed = (job.run / "slurm/nodes").read_text().strip()
-        nodes = cluster.slurm("scontrol", "show", "hostnames", listed).split()
+        nodes = job.nodes()
         if lost.isdisjoint(nodes):
             lost.add(nodes[1])
     for node in lost:
