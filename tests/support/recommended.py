@@ -125,7 +125,8 @@ def assert_compressed(case, before, after, scattered):
     """
     ratio = (after.bytes_dense - before.bytes_dense) / (after.bytes_sent - before.bytes_sent)
     ratios = RATIOS | scattered if case.layout.startswith("zero") else RATIOS
-    assert ratio == pytest.approx(ratios[case.scheme], rel=0.1), ratio
+    # On the host, a rank sends no payload in a step in which its gradients overflow.
+    assert ratio == pytest.approx(ratios[case.scheme], rel=0.15), ratio
 
 
 def assert_periodic_checks(case, steps):
