@@ -22,9 +22,9 @@ from hpc_dl.testing.same import assert_same_bytes
 pytestmark = [
     pytest.mark.ranks(4, suite="slow"),
     pytest.mark.ranks(2),
-    pytest.mark.ranks(3, suite="system"),
+    pytest.mark.ranks(3, suite="slow"),
     pytest.mark.ranks(1, suite="slow"),
-    pytest.mark.ranks(2, comm="horovod", suite="system"),
+    pytest.mark.ranks(2, comm="horovod", suite="slow"),
     pytest.mark.ranks(1, 3, comm="horovod", suite="slow"),
     pytest.mark.ranks(2, comm="horovod", device=("mock", "gpu"), suite="slow"),
     pytest.mark.ranks(2, device="sim", suite="system"),
@@ -102,6 +102,8 @@ def averaged(net, step: int) -> list[torch.Tensor]:
     return list(torch.autograd.grad(loss, list(net.parameters())))
 
 
+@pytest.mark.ranks(2, comm="horovod", suite="system")
+@pytest.mark.ranks(3, suite="system")
 @pytest.mark.promise("Replicas stay identical")
 @pytest.mark.parametrize("spec", SPECS)
 def test_replicas_stay_equal_and_learn(spec):
@@ -117,6 +119,7 @@ def test_replicas_stay_equal_and_learn(spec):
     assert after < before
 
 
+@pytest.mark.ranks(3, suite="system")
 @pytest.mark.parametrize("spec", ["onebit", "topk:ratio=0.05", "powersgd:rank=2", "int8"])
 def test_bytes_on_the_wire_are_counted(spec, device):
     net = network(device)
@@ -194,6 +197,7 @@ def test_eden_sends_the_first_hundred_steps_uncompressed(options, every):
         optimizer.finish()
 
 
+@pytest.mark.ranks(2, comm="horovod", suite="system")
 def test_a_cast_by_name_is_horovods_cast():
     by_name, by_class = network(), network()
     take_given(by_name, wrapped(by_name, "fp16"), range(3))
@@ -258,6 +262,8 @@ def test_gradients_that_are_not_finite_are_so_on_all_ranks_and_then_forgotten(de
     assert all(torch.isfinite(p.grad).all() for p in net.parameters())
 
 
+@pytest.mark.ranks(2, comm="horovod", suite="system")
+@pytest.mark.ranks(3, suite="system")
 @pytest.mark.promise("A run resumes bit for bit")
 @pytest.mark.parametrize("spec", ["onebit", "topk:ratio=0.05", "powersgd:rank=2", "dgc:ratio=0.1"])
 def test_a_resumed_run_ends_with_the_same_bits(spec, device):
@@ -273,6 +279,7 @@ def test_a_resumed_run_ends_with_the_same_bits(spec, device):
     assert_same_training([weights(later)], [weights(through)])
 
 
+@pytest.mark.ranks(3, suite="system")
 @pytest.mark.parametrize("spec", ["onebit", "topk:ratio=0.05"])
 def test_residuals_survive_a_change_of_the_number_of_ranks(spec, device):
     net = network(device)
@@ -308,6 +315,7 @@ def test_only_means_and_sums_are_compressed(op):
         wrapped(network(), "onebit", op=op)
 
 
+@pytest.mark.ranks(2, comm="horovod", suite="system")
 def test_auto_chooses_the_same_on_all_ranks():
     net = network()
     auto = Auto(candidates=("none", "fp16", "onebit"), steps=4)
@@ -542,6 +550,7 @@ def test_compression_is_suspended_on_the_same_step_everywhere(caplog, device):
     assert suspended == (hvd.rank() == 0)
 
 
+@pytest.mark.ranks(2, comm="horovod", suite="system")
 def test_ranks_that_have_joined_take_part(monkeypatch, device):
     monkeypatch.setattr("hpc_dl.torch.sync.buckets.BUCKET_BYTES", 4096)
     net = network(device)
@@ -581,6 +590,8 @@ def steps_of(optimizer) -> set[int]:
     return {int(state["step"]) for state in optimizer.compression_state().values()}
 
 
+@pytest.mark.ranks(2, comm="horovod", suite="system")
+@pytest.mark.ranks(3, suite="system")
 @pytest.mark.parametrize("spec", ["onebit", "powersgd:rank=2", "randomk:ratio=0.1"])
 def test_all_ranks_continue_after_a_join(spec, device):
     net = network(device)
@@ -594,6 +605,7 @@ def test_all_ranks_continue_after_a_join(spec, device):
         assert len(set(map(tuple, hvd.allgather_object(sorted(steps_of(optimizer)))))) == 1
 
 
+@pytest.mark.ranks(2, comm="horovod", suite="system")
 def test_casts_are_served_after_a_join_over_every_communicator():
     net = network()
     optimizer = wrapped(net, "fp16", lr=0.1, guard=False)

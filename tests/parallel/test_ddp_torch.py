@@ -189,6 +189,16 @@ def test_quantizing_a_gradient_again_warns_once(mode, set_to_none, caplog):
     assert caplog.text.count("no_sync()") == (hvd.rank() == 0 and hvd.size() > 1)
 
 
+def test_a_pass_after_the_update_gets_no_warning(caplog):
+    model, optimizer, _ = make("eden:warmup=0")
+    for step in range(3):
+        optimizer.zero_grad()
+        model(step).backward()
+        optimizer.step()
+        model(step).backward()  # A generator's loss passes through its discriminator.
+    assert "no_sync()" not in caplog.text
+
+
 def test_gradients_that_are_cleared_through_data_get_no_warning(caplog):
     model, optimizer, _ = make("eden:warmup=0")
     for step in range(3):

@@ -26,7 +26,7 @@ pytestmark = [
     pytest.mark.system,
     pytest.mark.ranks(4, suite="slow"),
     pytest.mark.ranks(2),
-    pytest.mark.ranks(3),
+    pytest.mark.ranks(3, suite="slow"),
     pytest.mark.ranks(1, suite="slow"),
     pytest.mark.ranks(1, 2, 3, comm="horovod", suite="slow"),
 ]
@@ -146,6 +146,7 @@ def seeded(width=33):
     return Net(width)
 
 
+@pytest.mark.ranks(3)
 def test_the_nodes_begin_and_train_alike(mesh):
     torch.manual_seed(hvd.rank())  # each rank has a model of its own
     (model := Net()).register_buffer("table", torch.randn(3, 2).T)
@@ -260,6 +261,7 @@ def test_a_model_with_some_parameters_that_nothing_reduces(mesh):
         hvd.shard_in_node(model, mesh=mesh, reshard_after_forward=False)
 
 
+@pytest.mark.ranks(3)
 def test_nodes_with_different_models(mesh):
     model = Net(32 + hvd.rank() // mesh["shard"].size())
     if mesh["replicate"].size() > 1:
@@ -282,6 +284,7 @@ def test_optimizers_that_would_train_nothing_or_reduce_twice(mesh):
             hvd.DistributedOptimizer(sgd(model))
 
 
+@pytest.mark.ranks(3)
 def test_options():
     for options, message in [
         ({"node_size": hvd.size() + 1}, "give a number that divides it"),

@@ -28,7 +28,7 @@ from hpc_dl.errors import (
 pytestmark = [
     pytest.mark.ranks(4, suite="slow"),
     pytest.mark.ranks(2),
-    pytest.mark.ranks(1, 3, suite="system"),
+    pytest.mark.ranks(1, 3, suite="slow"),
     pytest.mark.ranks(2, comm="horovod", suite="system"),
     pytest.mark.ranks(1, 3, comm="horovod", suite="slow"),
     pytest.mark.ranks(2, comm="horovod", device=("mock", "gpu"), suite="slow"),
@@ -69,6 +69,7 @@ def shard(step: int, rows: int, dtype=torch.float64):
     return x[hvd.rank() :: hvd.size()], y[hvd.rank() :: hvd.size()]
 
 
+@pytest.mark.ranks(1, 3, suite="system")
 @pytest.mark.promise("Equivalence.")
 @pytest.mark.parametrize("dtype", [torch.float64, torch.float32])
 @pytest.mark.parametrize("name", OPTIMIZERS)
@@ -78,6 +79,7 @@ def test_n_ranks_train_like_one_with_n_times_the_batch(name, dtype, rows):
     assert furthest(alone, together) <= TOLERANCE[dtype]
 
 
+@pytest.mark.ranks(1, 3, suite="system")
 @pytest.mark.parametrize("set_to_none", [True, False])
 def test_exact_with_overlapped_buckets(rows, small_buckets, set_to_none):
     alone = train_alone(OPTIMIZERS["sgd"], 6, rows, torch.float64)
@@ -105,6 +107,7 @@ def test_groups_as_lists_share_buckets():
         assert names == [["0.bias", "0.weight"], ["2.bias", "2.weight"], ["4.bias", "4.weight"]]
 
 
+@pytest.mark.ranks(1, 3, suite="system")
 def test_predivide_factor_does_not_change_the_average(rows):
     alone = train_alone(OPTIMIZERS["sgd"], 3, rows, torch.float64)
     for set_to_none in (True, False):
@@ -167,6 +170,7 @@ def test_an_own_compressor_is_used(rows):
         assert sum(compressed) == sum(decompressed) == 3 * values
 
 
+@pytest.mark.ranks(1, 3, suite="system")
 @pytest.mark.parametrize("passes", [2, 3])
 def test_accumulation_adds_up_passes_and_reduces_once(passes, rows, small_buckets):
     net, reference = model(), model()
@@ -238,6 +242,7 @@ def test_a_closure_is_reduced_each_time_it_is_called(rows):
     assert furthest(net, reference) <= 1e-8
 
 
+@pytest.mark.ranks(1, 3, suite="system")
 def test_a_gradient_that_only_some_ranks_have_counts_as_zero_elsewhere(small_buckets):
     for _ in range(3):
         net = torch.nn.ModuleDict({"a": torch.nn.Linear(3, 2), "b": torch.nn.Linear(3, 2)}).double()
@@ -258,6 +263,7 @@ def test_a_gradient_that_only_some_ranks_have_counts_as_zero_elsewhere(small_buc
                 assert torch.allclose(net["a"].weight.grad, torch.full((2, 3), 1 - share).double())
 
 
+@pytest.mark.ranks(1, 3, suite="system")
 @pytest.mark.parametrize("as_dense", [False, True])
 def test_sparse_gradients_of_an_embedding(as_dense):
     net = torch.nn.Sequential(
@@ -400,6 +406,7 @@ def test_different_names_on_ranks_name_both():
         hvd.DistributedOptimizer(torch.optim.SGD(net.parameters(), lr=1), named)
 
 
+@pytest.mark.ranks(1, 3, suite="system")
 @pytest.mark.promise("Identical replicas.")
 def test_diverged_replicas_are_found_and_named():
     if hvd.size() == 1:
@@ -420,6 +427,7 @@ def test_the_guard_can_be_turned_off():
     optimizer.step()
 
 
+@pytest.mark.ranks(1, 3, suite="system")
 def test_adasum():
     """Equal steps average to themselves, orthogonal ones add up."""
     size = hvd.size()
@@ -441,6 +449,7 @@ def test_adasum():
 # --- uneven numbers of batches ----------------------------------------------------------
 
 
+@pytest.mark.ranks(1, 3, suite="system")
 def test_joined_ranks_contribute_zeros(small_buckets):
     """Rank r has r + 1 batches; those that are out of batches count as zero."""
     net = model()
@@ -606,6 +615,7 @@ def test_gradients_outlive_the_world():
     assert hvd.allgather_object(hvd.rank()) == list(range(hvd.size()))
 
 
+@pytest.mark.ranks(1, 3, suite="system")
 def test_init_with_process_sets():
     several = hvd.size() > 1
     hvd.shutdown()

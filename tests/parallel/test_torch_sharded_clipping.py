@@ -13,7 +13,7 @@ from hpc_dl.errors import UnsupportedError
 pytestmark = [
     pytest.mark.system,
     pytest.mark.ranks(2),
-    pytest.mark.ranks(3),
+    pytest.mark.ranks(3, suite="slow"),
     pytest.mark.ranks(1, suite="slow"),
     pytest.mark.ranks(1, 2, 3, comm="horovod", suite="slow"),
     pytest.mark.ranks(2, device="sim"),
@@ -111,6 +111,7 @@ def assert_clips_alike(device, way, options, joins=False):
     torch.testing.assert_close(*results, rtol=1e-4, atol=1e-6)
 
 
+@pytest.mark.ranks(3)
 @several
 @pytest.mark.parametrize("way", WAYS)
 def test_clips_as_the_whole_optimizer(way, device):

@@ -28,7 +28,7 @@ from hpc_dl.tracing import clock
 pytestmark = [
     pytest.mark.system,
     pytest.mark.ranks(2),
-    pytest.mark.ranks(3),
+    pytest.mark.ranks(3, suite="slow"),
     pytest.mark.ranks(1, suite="slow"),
     pytest.mark.ranks(1, 2, 3, comm="horovod", suite="slow"),
     pytest.mark.ranks(2, device="sim"),
@@ -106,6 +106,7 @@ def test_mixed_precision_and_muon_train_to_the_same_bits(device):
     assert_equal(*nets)
 
 
+@pytest.mark.ranks(3)
 @either_way
 @pytest.mark.parametrize("options", [{"op": hvd.Sum}, {"gradient_predivide_factor": 3.0}], ids=str)
 def test_gradients_are_scaled_as_without_sharding(options, device):
@@ -207,6 +208,7 @@ def test_the_allgather_of_the_weights_counts_as_reduction():
     assert clock.reduction > before
 
 
+@pytest.mark.ranks(3)
 @pytest.mark.parametrize("options", [{}, {"compression": "bf16", "backward_passes_per_step": 2}])
 def test_a_large_job_trains_to_the_same_weights_with_allreduces(options, monkeypatch):
     monkeypatch.setattr(reduction, "OVERLAP_BYTES", 0)

@@ -20,7 +20,7 @@ from hpc_dl.torch.zero import reduce_scatter, reduction, weights
 
 pytestmark = [
     pytest.mark.ranks(2),
-    pytest.mark.ranks(3, suite="system"),
+    pytest.mark.ranks(3, suite="slow"),
     pytest.mark.ranks(1, suite="slow"),
     pytest.mark.ranks(1, 2, 3, comm="horovod", suite="slow"),
     pytest.mark.ranks(2, comm="horovod", device=("mock", "gpu"), suite="slow"),
@@ -122,6 +122,7 @@ def elements(optimizer) -> int:
     return sum(x.numel() for x in tensors if isinstance(x, torch.Tensor) and x.ndim)
 
 
+@pytest.mark.ranks(3, suite="system")
 @pytest.mark.promise("can also use [ZeRO")
 @pytest.mark.parametrize("shard", ["optimizer", "gradients"])
 @pytest.mark.parametrize("make", MAKERS)
@@ -138,6 +139,7 @@ def test_trains_to_the_same_bits(make, shard, exchange, device):
         assert elements(divided) <= 1.05 * elements(whole) / hvd.size()
 
 
+@pytest.mark.ranks(3, suite="system")
 def test_whole_parameters_are_dealt_out_if_one_group_needs_them(device):
     nets = [model(device), model(device)]
     for net, shard in zip(nets, (None, "optimizer"), strict=True):
@@ -465,6 +467,7 @@ def test_a_rank_that_has_joined_follows_gradients_after_the_reduction(device):
     assert_state(both[1], state_of_last_rank(both[0]), **tolerance())
 
 
+@pytest.mark.ranks(3, suite="system")
 def test_states_of_whole_optimizers_go_in_and_out(device):
     whole, divided, resumed = model(device), model(device), model(device)
     first = optimizer_of(whole)

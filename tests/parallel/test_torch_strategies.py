@@ -11,7 +11,7 @@ from hpc_dl.world import current
 
 pytestmark = [
     pytest.mark.ranks(2),
-    pytest.mark.ranks(1, 3, suite="system"),
+    pytest.mark.ranks(1, 3, suite="slow"),
     pytest.mark.ranks(1, 2, 3, comm="horovod", suite="slow"),
     pytest.mark.ranks(2, device="sim", suite="system"),
     pytest.mark.ranks(2, device=("mock", "gpu"), suite="slow"),
@@ -44,6 +44,7 @@ def train(strategy, steps=STEPS, optimizer="sgd", compression="none", device="cp
     return net
 
 
+@pytest.mark.ranks(1, 3, suite="system")
 @pytest.mark.promise("After `optimizer.finish()`, all ranks have identical weights")
 @pytest.mark.parametrize("compression", ["none", "int8"])
 @pytest.mark.parametrize("name", names())
@@ -56,6 +57,7 @@ def test_ranks_end_with_equal_weights_after_different_numbers_of_steps(name, com
     assert furthest(net, model(torch.float64)) > 0
 
 
+@pytest.mark.ranks(1, 3, suite="system")
 @pytest.mark.promise("match all-reduce up to rounding")
 @pytest.mark.parametrize(
     ("spec", "optimizer"),
@@ -88,6 +90,7 @@ def a_node_for_each_rank(monkeypatch):
     hvd.init()
 
 
+@pytest.mark.ranks(1, 3, suite="system")
 @pytest.mark.usefixtures("a_node_for_each_rank")
 def test_gossip_between_nodes_sends_in_pieces():
     assert current().comm.eager_bytes == (64 if hvd.size() > 1 else 0)
