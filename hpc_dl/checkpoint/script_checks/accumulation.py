@@ -114,6 +114,7 @@ class _Step(NamedTuple):
     """What a step has done. The findings of the probes may still be on their way to the host."""
 
     end: float
+    begins_epoch: bool
     has_updated: bool
     leaves_gradients: bool
     findings: list[bool | HostCopy]
@@ -138,6 +139,8 @@ class _History:
         self.longest_seconds = 0.0
         self.discards = False
         """Whether the last step seems to measure its gradients, like the one before it."""
+        self._has_dropped = False
+        """Whether the last step has cleared the gradients of exactly one step."""
         self._steps = 0
         """The number of steps since the last update."""
         self._held = 0
@@ -150,7 +153,10 @@ class _History:
         """Record a step, waiting for the device unless it is ready."""
         has_cleared = step.has_cleared()
         # Clearing the gradients of several steps is how an overflow ends an accumulation.
-        self.discards = has_cleared and self._held == 1
+        has_dropped = has_cleared and self._held == 1
+        # An accumulating loop also drops a single batch if one is left over at the end of an epoch.
+        self.discards = has_dropped and (self._has_dropped or not self.has_accumulated)
+        self._has_dropped = has_dropped
         if has_cleared:
             self._held = 0
         if step.has_updated:
@@ -165,13 +171,14 @@ class _History:
             self._began = step.end
         self._held = self._held + 1 if step.leaves_gradients else 0
         # After measurements, the first pass of an accumulation looks like one more of them.
-        if self._steps == self._first_used:
+        if step.begins_epoch or self._steps == self._first_used:
             self.discards = False
 
     def restart(self) -> None:
         """Begin again without gradients."""
         self._steps = 0
         self._held = 0
+        self._has_dropped = False
         self.discards = False
 
 
@@ -195,6 +202,7 @@ class Accumulation:
         self._declared: list[_OptimizerWatch] = []
         """The optimizers that await further passes of their ``backward_passes_per_step``."""
         self._lacks_update = False
+        self._begins_epoch = False
         self._history = _History()
         self._pending = deque[_Step]()
         """The steps that the history does not have yet, because the device is behind."""
@@ -245,7 +253,9 @@ class Accumulation:
         leaves_gradients = not has_updated and (self._lacks_update or bool(self._declared))
         taken = [watch.probe.take() for watch in self._watches.values() if watch.probe is not None]
         findings = [x for x in taken if x is not None]
-        self._pending.append(_Step(time.monotonic(), has_updated, leaves_gradients, findings))
+        step = _Step(time.monotonic(), self._begins_epoch, has_updated, leaves_gradients, findings)
+        self._pending.append(step)
+        self._begins_epoch = False
         while self._pending and self._pending[0].is_ready:
             self._history.add(self._pending.popleft())
         if has_updated:
@@ -284,9 +294,10 @@ class Accumulation:
         return has_updated
 
     def end_epoch(self) -> None:
-        """Keep an update after an epoch's last step from counting for the next step."""
+        """Note an epoch's end, and keep a last update from counting for the next step."""
         if any(watch.has_updated for watch in self._watches.values()):
             self.end_step()
+        self._begins_epoch = True
 
     def has_uncounted_step(self) -> bool:
         """Return whether a backward pass and an update have followed the last step."""

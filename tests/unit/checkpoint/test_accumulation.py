@@ -44,6 +44,7 @@ class Loop:
     """Runs a program of one word per step, whose letters are the step's actions.
 
     They are: clear, backward, overflow in backward, autograd.grad, update, and a stop signal (!).
+    A bar ends an epoch of a tracked loader.
     """
 
     def __init__(self, clock, clear="model", optimizers=1, is_dead=False):
@@ -84,6 +85,9 @@ class Loop:
                 watcher._now = lambda: start + self.clock.now
                 watcher.deadline = start + seconds + 10
             for word in program.split():
+                if word == "|":
+                    checkpoint._accumulation.end_epoch()
+                    continue
                 for letter in word:
                     self.act(letter)
                 self.clock.now += 1
@@ -112,7 +116,12 @@ def test_gradients_that_are_only_measured_delay_no_save(tmp_path, clock, clear, 
         pytest.param("cbu g g g", [1, 3, 4], id="autograd.grad beside old gradients"),
         pytest.param("cb b bu cb b bu", [3, 6], id="accumulation"),
         pytest.param("b b buc b b buc", [3, 6], id="accumulation, cleared after the update"),
-        pytest.param("cb bu cb cb cb", [2, 4, 5], id="accumulation, then measurement"),
+        pytest.param("cb bu cb cb cb cb", [2, 5, 6], id="accumulation, then measurement"),
+        pytest.param("cb bu cb cb bu", [2, 5], id="a batch is left over from an epoch"),
+        pytest.param("cb buc b cb buc", [2, 5], id="left over, and cleared after the update"),
+        pytest.param("cb | cb bu", [3], id="left over in the job's first step"),
+        pytest.param("cb cb cb | cb bu", [2, 3, 5], id="an epoch of measurement"),
+        pytest.param("cb cb | cb cb cb", [2, 4, 5], id="two epochs of measurement"),
         pytest.param("b buc bc bc bc", [2, 3, 4, 5], id="the same, cleared within the step"),
         pytest.param("cbu co co cbu co cbu", [1, 2, 3, 4, 5, 6], id="skipped updates"),
         pytest.param("cb bu co b cb bu", [2, 6], id="a skipped update of an accumulation"),
