@@ -36,6 +36,8 @@ class CompressionSelector:
         self._loaded: str | None = None
         self._seen_steps = False
         self._warmup_left = 0
+        self._generation = 0
+        """The group's generation at the last choice."""
         self._chooser: Chooser | None = None
         if policy.auto is not None:
             from hpc_dl.sync.auto import choose
@@ -95,6 +97,8 @@ class CompressionSelector:
             MismatchError: On all ranks, if they have loaded states with different choices.
         """
         self._seen_steps = True
+        if self._chosen is not None and self._generation != self._group.generation:
+            self._chooser = None  # New ranks have loaded the choice, and take it to be final.
         chooser = self._chooser
         if chooser is None:
             return False
@@ -145,6 +149,7 @@ class CompressionSelector:
         self.policy = self.policy._replace(rules=policy.rules, auto=None)
         self._chosen, self._loaded = _spec(policy), None
         self._warmup_left = longest_warmup(policy)
+        self._generation = self._group.generation
         if final:
             self._chooser = None
 

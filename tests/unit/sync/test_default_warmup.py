@@ -254,3 +254,26 @@ def test_auto_warms_eden_up_once_whatever_else_it_tries(trials, slow_link, monke
     for compressed in run_threads(2, main):
         assert compressed.index(True) == 105
         assert all(compressed[115:])
+
+
+@pytest.mark.parametrize("admitted_at", [2, 20, 107])
+def test_auto_agrees_with_a_rank_that_is_admitted_meanwhile(admitted_at, slow_link, monkeypatch):
+    generations = defaultdict(int)
+    generation = property(lambda self: generations[threading.get_ident()])
+    monkeypatch.setattr(Group, "generation", generation)
+
+    def main(comm):
+        reducers = slow_link(reducers_of(comm, Auto(steps=4)))
+        take(reducers, range(admitted_at), LARGE)
+        generations[threading.get_ident()] += 1
+        if comm.rank == 1:
+            state = reducers.compression.state_dict()
+            reducers = slow_link(reducers_of(comm, Auto(steps=4), state))
+        take(reducers, [admitted_at], LARGE)
+        deciding = np.array([reducers.compression.selector.deciding], np.int64)
+        assert len(np.unique(comm.allgather_into_array(deciding))) == 1
+        return take(reducers, range(admitted_at + 1, 120), LARGE)[0]
+
+    first, second = run_threads(2, main)
+    assert first == second
+    assert first[-1]
