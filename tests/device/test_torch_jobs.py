@@ -54,6 +54,7 @@ def backend():
     torch.compiler.reset()
 
 
+@pytest.mark.slow
 def test_buckets_are_reduced_while_compiled_blocks_run_backward(device, counted, backend):
     torch.manual_seed(0)
     sizes = Sizes(vocabulary=1, context=2, layers=3, width=640, heads=2)  # 20 MB in each block

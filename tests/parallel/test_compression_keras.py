@@ -358,6 +358,7 @@ def _taped(net, step, compression):
     return tape.gradient(loss, net.trainable_variables)
 
 
+@pytest.mark.slow
 @needs_tensorflow
 @pytest.mark.parametrize("spec", ["onebit", "topk:ratio=0.05", "powersgd:rank=2"])
 @pytest.mark.parametrize("in_graph", [False, True])
@@ -476,6 +477,7 @@ def losses_of(net, batches):
     return [float(np.square(keras.ops.convert_to_numpy(net(x)) - y).mean()) for x, y in batches]
 
 
+@pytest.mark.slow
 @needs_tensorflow
 @pytest.mark.parametrize("several", [4, 2, 3])
 def test_the_callback_of_metrics_reports_the_mean_of_steps_that_are_executed_together(several):

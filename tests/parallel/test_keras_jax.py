@@ -18,7 +18,7 @@ from hpc_dl.errors import MismatchError, ReplicaDivergenceError, UnsupportedErro
 from hpc_dl.health import probe
 from hpc_dl.world import Group
 
-pytestmark = [pytest.mark.system, pytest.mark.ranks(2, backend="jax")]
+pytestmark = [pytest.mark.slow, pytest.mark.ranks(2, backend="jax")]
 
 SGD = keras.optimizers.SGD
 
@@ -82,6 +82,7 @@ class Doubled(keras.Sequential):
         return {"own": loss}, (trainable, others, slots, metrics)
 
 
+@pytest.mark.system
 def test_a_custom_step_equals_one_process():
     own, whole = own_and_whole([4, 4])
     alone, net = (Doubled([keras.Input((5,)), model()]) for _ in range(2))

@@ -28,7 +28,7 @@ from hpc_dl.sync.zero import partition as division
 from hpc_dl.sync.zero import reduce_scatter as row_reduction
 
 pytestmark = [
-    pytest.mark.system,
+    pytest.mark.slow,
     pytest.mark.ranks(2, backend=("tensorflow", "torch")),
     pytest.mark.ranks(1, 3, backend=("tensorflow", "torch"), suite="slow"),
     pytest.mark.ranks(1, 2, 3, comm="horovod", backend=("tensorflow", "torch"), suite="slow"),
@@ -81,6 +81,7 @@ def elements(optimizer) -> int:
     return sum(int(np.prod(v.shape)) for v in optimizer.variables)
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("name", MAKERS)
 def test_trains_to_the_same_bits(name):
     (net, whole), (other, divided) = pair(MAKERS[name])
@@ -113,6 +114,7 @@ def test_fit_with_a_schedule_is_the_same():
     assert_same_training(*weights)
 
 
+@pytest.mark.system
 def test_the_state_is_saved_and_loaded_whole():
     (net, whole), (other, divided) = pair(MAKERS["adam"])
     take_given(net, whole, range(2))

@@ -16,7 +16,7 @@ keras = training.keras
 WEIGHTED = "allreduce:weighted=true"
 
 pytestmark = [
-    pytest.mark.system,
+    pytest.mark.slow,
     pytest.mark.ranks(2, backend=("tensorflow", "torch")),
     pytest.mark.ranks(1, 3, backend=("tensorflow", "torch"), suite="slow"),
     pytest.mark.ranks(1, 2, 3, comm="horovod", backend=("tensorflow", "torch"), suite="slow"),
@@ -53,6 +53,7 @@ def test_ranks_end_with_equal_weights_after_different_numbers_of_steps(name):
     assert training.equal_on_all_ranks(train(name, steps=2 + hvd.rank()))
 
 
+@pytest.mark.system
 @pytest.mark.parametrize(
     ("spec", "optimizer"),
     [("local_sgd:every=1", "sgd"), ("parameter_server", "sgd"), ("parameter_server", "adam")],
@@ -63,6 +64,7 @@ def test_is_an_allreduce(spec, optimizer):
     assert training.furthest(train(spec, optimizer), train(None, optimizer)) < 1e-5
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("spec", ["local_sgd:every=2", "parameter_server"])
 def test_fit_ends_with_equal_weights(spec):
     if not served(spec):

@@ -14,7 +14,7 @@ from hpc_dl.core.launcher_env import AS_HOROVOD
 from hpc_dl.errors import MismatchError, OptionError, UnsupportedError
 
 pytestmark = [
-    pytest.mark.system,
+    pytest.mark.slow,
     pytest.mark.ranks(2, backend="tensorflow"),
     pytest.mark.ranks(1, 3, backend="tensorflow", suite="slow"),
     pytest.mark.ranks(1, 2, 3, comm="horovod", backend="tensorflow", suite="slow"),
@@ -87,6 +87,7 @@ def assert_trained_like(net, reference, tolerance=2e-5):
     assert_equal(state(net), hvd.broadcast_object(state(net)))
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_fit_trains_like_one_rank_with_the_whole_batch(name):
     net = model(hvd.DistributedOptimizer(OPTIMIZERS[name]()), seed=hvd.rank())
@@ -370,6 +371,7 @@ def test_an_optimizer_is_distributed_only_once():
             hvd.DistributedOptimizer(optimizer)
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_horovod_script_may_wrap_one_optimizer_for_each_model(kind, monkeypatch):
     monkeypatch.setenv(AS_HOROVOD, "1")

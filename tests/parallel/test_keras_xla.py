@@ -17,7 +17,7 @@ from hpc_dl.keras import xla
 from hpc_dl.tensorflow.xla import find_unsupported_node
 
 pytestmark = [
-    pytest.mark.system,
+    pytest.mark.slow,
     pytest.mark.ranks(2, backend="tensorflow"),
     pytest.mark.ranks(1, 3, backend="tensorflow", suite="slow"),
     pytest.mark.ranks(1, 2, 3, comm="horovod", backend="tensorflow", suite="slow"),
@@ -199,7 +199,6 @@ def test_backward_passes_equal_those_without_xla(k, caplog):
     assert not warnings(caplog)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("k", "make"),
     [
@@ -242,6 +241,7 @@ def logs_the_rate(net, batch):
     return {"loss": loss, "rate": 1 * net.optimizer.learning_rate}
 
 
+@pytest.mark.system
 @mostly_keras3
 @pytest.mark.parametrize("decorate", [lambda step: step, pytest.param(tf.function, marks=slow)])
 def test_a_custom_step_is_compiled(k, decorate, caplog):
@@ -315,7 +315,6 @@ def test_a_schedule_that_reads_a_variable_of_the_step_is_seen(caplog):
     assert len(warnings(caplog)) == (hvd.size() > 1)
 
 
-@pytest.mark.slow
 @mostly_keras3
 def test_optimizers_of_separate_layers_are_both_postponed(k, caplog):
     def step(net, batch):
@@ -335,6 +334,7 @@ def test_optimizers_of_separate_layers_are_both_postponed(k, caplog):
     assert not warnings(caplog)
 
 
+@pytest.mark.system
 @mostly_keras3
 def test_a_synchronized_layer_is_named(k, caplog):
     synchronized = iter([False, True])
@@ -378,6 +378,7 @@ def test_an_update_that_xla_cannot_compile_runs_without_it(caplog):
     assert ["PyFunc" in text for text in warnings(caplog)] == [True]
 
 
+@pytest.mark.system
 @pytest.mark.parametrize(
     ("function", "compiles"),
     [

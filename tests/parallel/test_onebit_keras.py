@@ -112,6 +112,7 @@ def _fit(optimizer, steps, rows, data, **options):
     return net.get_weights()
 
 
+@pytest.mark.slow
 @pytest.mark.ranks(2, backend="tensorflow")
 @pytest.mark.parametrize("kind", ONE_OF_THEM)
 def test_fit_is_one_fit_on_the_whole_batches(kind, rows):

@@ -107,6 +107,7 @@ def train(device, prepare, options, gathers=False):
     return net
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("feature", slow_except(ALL, "int8", "zero-2", "diloco", "gather"))
 def test_a_whole_compiled_step(device, feature):
     how = OPTIONS.get(feature, OPTIONS["zero-1"]), feature not in OPTIONS
@@ -169,6 +170,7 @@ def test_a_closure_stays_compiled(device):
     assert seen.own_frames == []
 
 
+@pytest.mark.slow
 def test_the_checkpointer_reports_and_the_sampler(device, folder, monkeypatch):
     monkeypatch.setenv("HPC_DL_RUN_DIR", str(folder))
     monkeypatch.setattr("hpc_dl.world.reports._reporters", {})

@@ -12,7 +12,7 @@ from hpc_dl.errors import MismatchError, NotInitializedError, OptionError, Unsup
 from hpc_dl.world import collectives as shared
 
 pytestmark = [
-    pytest.mark.system,
+    pytest.mark.slow,
     pytest.mark.ranks(2),
     pytest.mark.ranks(1, 3, suite="slow"),
     pytest.mark.ranks(1, 2, 3, comm="horovod", suite="slow"),
@@ -85,6 +85,7 @@ def uneven_collectives(x):
     )
 
 
+@pytest.mark.system
 def test_collectives_of_equal_shapes(device, backend):
     check(even_collectives, sample(device, 5, 4), backend=backend)
 
@@ -93,7 +94,6 @@ def test_collectives_of_lengths_that_differ_between_ranks(device, backend):
     check(uneven_collectives, sample(device, 4 + hvd.rank(), 3), backend=backend)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("function", [even_collectives, uneven_collectives])
 def test_dynamic_shapes(device, function, backend):
     for rows in (7, 10):
@@ -134,6 +134,7 @@ def test_casts_and_in_place_collectives(device, backend):
     torch.testing.assert_close(found, expected)
 
 
+@pytest.mark.system
 def test_the_compiler_neither_drops_nor_merges_nor_reorders_a_collective(device, backend):
     """Rank 0 uses the results in another order, or not at all. The names must still match."""
 
@@ -206,6 +207,7 @@ def test_a_collective_or_a_layer_can_be_compiled_on_its_own(device):
     check(hvd.SyncBatchNorm(3).to(device), sample(device, 4, 3))
 
 
+@pytest.mark.system
 def test_bad_input_raises_the_errors_of_eager_code(device):
     def run(function, x):
         return torch.compile(function, backend="aot_eager", fullgraph=True)(x)

@@ -16,7 +16,7 @@ from hpc_dl.compress import only
 from hpc_dl.core import compiled_names
 
 pytestmark = [
-    pytest.mark.system,
+    pytest.mark.slow,
     pytest.mark.ranks(2),
     pytest.mark.ranks(1, 3, suite="slow"),
     pytest.mark.ranks(1, 2, 3, comm="horovod", suite="slow"),
@@ -106,6 +106,7 @@ def test_a_run_resumes_whatever_is_compiled(
     torch.testing.assert_close(train(tmp_path / "parts", resumed, 4, **options), expected)
 
 
+@pytest.mark.system
 @pytest.mark.parametrize(("saved", "resumed"), WAYS)
 def test_a_trainer_loads_weights_under_other_names(saved, resumed):
     source, target = make(saved, 1), make(resumed)
@@ -114,6 +115,7 @@ def test_a_trainer_loads_weights_under_other_names(saved, resumed):
     torch.testing.assert_close(list(target.parameters()), list(source.parameters()))
 
 
+@pytest.mark.system
 def test_only_the_wrapper_may_tell_two_models_apart():
     named = list(
         itertools.chain(make("plain").named_parameters(), make("whole").named_parameters())
@@ -121,6 +123,7 @@ def test_only_the_wrapper_may_tell_two_models_apart():
     hvd.DistributedOptimizer(torch.optim.SGD([p for _, p in named], 0.1), named)
 
 
+@pytest.mark.system
 def test_a_compression_rule_may_name_the_wrapper():
     rule = only("_orig_mod.1.*", "fp16", min_bytes=0)
     assert rule.matches("1.weight", (8, 8), "float32")

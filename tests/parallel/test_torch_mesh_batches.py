@@ -14,7 +14,7 @@ from hpc_dl.errors import MismatchError, OptionError
 from hpc_dl.torch.parallel import chunked_loss
 
 pytestmark = [
-    pytest.mark.system,
+    pytest.mark.slow,
     pytest.mark.ranks(2),
     pytest.mark.ranks(1, 3, suite="slow"),
     pytest.mark.ranks(1, 2, 3, comm="horovod", suite="slow"),
@@ -136,6 +136,7 @@ def test_short_uneven_and_empty_batches(loss, microbatches, device, warned):
     assert "numbers of samples" in warned() if is_unknown else not warned()
 
 
+@pytest.mark.system
 def test_uneven_steps_do_not_wait_for_the_device(device, counted):
     model = hvd.parallelize(Net(quotient), microbatches=3, device=device)
     first, *others = ({k: x.to(device) for k, x in own.items()} for _, own in shares(model.mesh))
@@ -170,6 +171,7 @@ def test_ranks_may_evaluate_different_numbers_of_batches(loss, device):
         assert model.evaluate(own).item() == pytest.approx(expected, rel=1e-4)
 
 
+@pytest.mark.system
 def test_bad_batches_and_inexact_losses_are_reported(warned):
     model, whole = hvd.parallelize(Net(mean), microbatches=2), batch_of(4)
     for call, batch, message in [
@@ -193,6 +195,7 @@ def test_bad_batches_and_inexact_losses_are_reported(warned):
     assert "the ranks' losses consist of different means" in warned()
 
 
+@pytest.mark.slow
 @pytest.mark.ranks(2, device="sim")
 @pytest.mark.parametrize("kind", ["shard", "tensor"])
 def test_the_chunked_loss_takes_a_quarter_of_the_memory(kind, device, counted, monkeypatch):
@@ -249,7 +252,6 @@ def parallel_models(alone, device, schedules=("1f1b",), microbatches=3):
             yield hvd.parallelize(copy.deepcopy(alone), mesh, **options)
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("kind", ["llama", "mixtral"])
 def test_a_language_model_takes_short_and_uneven_batches(kind, tiny, device, warned):
@@ -266,7 +268,6 @@ def test_a_language_model_takes_short_and_uneven_batches(kind, tiny, device, war
     assert not warned()
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("form", ["packed", "flattened"])
 def test_packed_examples_give_the_loss_of_separate_ones(form, tiny, device, warned):
@@ -299,7 +300,6 @@ def test_packed_examples_give_the_loss_of_separate_ones(form, tiny, device, warn
     assert not warned()
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("kind", ["gemma2", "phi", "mixtral", "lora"])
 def test_the_chunked_loss_is_exact_on_every_layout(kind, tiny, device, monkeypatch):
@@ -324,7 +324,6 @@ def test_the_chunked_loss_is_exact_on_every_layout(kind, tiny, device, monkeypat
         assert next(calls) > before + 1 or model.mesh.pipeline_rank < model.mesh.pipeline_size - 1
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("order", ["reference first", "policy first", "step"])
 def test_an_adapter_may_be_disabled_for_a_reference_in_bfloat16(order, tiny):

@@ -11,7 +11,7 @@ from hpc_dl.checkpoint import Checkpointer
 from hpc_dl.errors import OptionError, UnsupportedError
 
 pytestmark = [
-    pytest.mark.system,
+    pytest.mark.slow,
     pytest.mark.ranks(4, suite="slow"),
     pytest.mark.ranks(2),
     pytest.mark.ranks(1, 3, suite="slow"),
@@ -126,6 +126,7 @@ def only_forward(model):
 WAYS = [torch.compile, wrapped_blocks, in_place, only_forward]
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("compiled", WAYS)
 def test_a_compiled_model_is_parallelized_block_by_block(compiled, graphs):
     model = hvd.parallelize(compiled(Net()), mesh_of("shard"), microbatches=2)
@@ -181,7 +182,6 @@ def test_a_compiled_model_is_split_into_stages(compiled, graphs):
     assert 0 < count == graphs.frame_count
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("graphs", ["aot_eager"], indirect=True)
 @pytest.mark.parametrize("schedule", ["gpipe", "1f1b"])
 def test_compiled_stages_have_several_microbatches_in_flight(schedule, graphs):
@@ -250,7 +250,6 @@ def test_the_recompile_limit_is_an_error_and_not_eager_mode(graphs, monkeypatch)
         model(torch.ones(2))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("graphs", [*BACKENDS, "inductor"], indirect=True)
 @pytest.mark.parametrize("layout", ["replicas", "shard", "tensor", "pipeline", "pipeline+tensor"])
 def test_a_compiled_llama_trains_like_an_eager_one_and_resumes_uncompiled(layout, graphs, tmp_path):
@@ -291,7 +290,6 @@ def test_a_compiled_llama_trains_like_an_eager_one_and_resumes_uncompiled(layout
     print(f"\n{layout}: the largest difference of a loss is {max(differences):.1e}")
 
 
-@pytest.mark.slow
 def test_a_compiled_llama_is_split_by_names(graphs):
     pytest.importorskip("transformers")
     import language_models as lm

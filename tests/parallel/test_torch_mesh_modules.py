@@ -16,7 +16,7 @@ from hpc_dl.torch.parallel.precision import DtypeFallback
 from hpc_dl.torch.pipelining import microbatches
 
 pytestmark = [
-    pytest.mark.system,
+    pytest.mark.slow,
     pytest.mark.ranks(2),
     pytest.mark.ranks(1, 3, suite="slow"),
     pytest.mark.ranks(1, 2, 3, comm="horovod", suite="slow"),
@@ -190,6 +190,7 @@ class Forces(Routed):
         return {"loss": (forces - 1).square().mean()}
 
 
+@pytest.mark.system
 @needs_unused_parameters
 @pytest.mark.usefixtures("_several_ranks")
 def test_forces_are_those_of_one_process_or_refused(device):
@@ -278,7 +279,6 @@ def test_a_module_that_mixes_dtypes_trains_with_a_warning(recomputes, dtype, dev
     assert ("cast_inputs=True" in caplog.text) == (hvd.rank() == 0)
 
 
-@pytest.mark.slow
 def test_a_recomputed_backbone_is_told_to_turn_off_its_cache(caplog):
     transformers = pytest.importorskip("transformers")
     sizes = {"hidden_size": 4, "intermediate_size": 4, "num_attention_heads": 1}
@@ -340,7 +340,6 @@ def test_other_modules_keep_their_speed_and_their_compiled_functions():
     assert intercepted == [True, False]
 
 
-@pytest.mark.slow
 def test_a_model_of_transformers_takes_float32_images_and_keeps_its_targets():
     transformers = pytest.importorskip("transformers")
     torch.manual_seed(0)

@@ -15,7 +15,7 @@ from hpc_dl.errors import HpcDlError, OptionError, UnsupportedError
 from hpc_dl.torch.pipelining.partition import Cost, balance
 
 pytestmark = [
-    pytest.mark.system,
+    pytest.mark.slow,
     pytest.mark.ranks(2),
     pytest.mark.ranks(1, 3, suite="slow"),
     pytest.mark.ranks(1, 2, 3, comm="horovod", suite="slow"),
@@ -114,6 +114,7 @@ def train_divided(steps, rows, device, make=Model, reduction=None, **options):
 SCHEDULES = [("1f1b", 1), ("gpipe", 1), ("interleaved", 2), ("zero-bubble", 1), ("zbv", 2)]
 
 
+@pytest.mark.system
 @pytest.mark.promise("pipeline parallelism")
 @pytest.mark.parametrize(("schedule", "per_rank"), SCHEDULES)
 def test_stages_train_like_one_process(schedule, per_rank, device):
@@ -288,6 +289,7 @@ MODELS = [
 ]
 
 
+@pytest.mark.system
 @pytest.mark.parametrize(("make", "options", "message"), MODELS)
 @pytest.mark.parametrize("by_function", [False, True])
 def test_bad_input_is_refused_on_all_ranks(make, options, message, by_function):

@@ -24,7 +24,7 @@ from hpc_dl.errors import CheckpointError, MismatchError, OptionError, Unsupport
 WIDTH, LENGTH = 6, 3
 # Torch causes this warning when it mixes real and fake tensors, and hides it unless it is an error.
 pytestmark = [
-    pytest.mark.system,
+    pytest.mark.slow,
     pytest.mark.ranks(2),
     pytest.mark.ranks(1, 3, suite="slow"),
     pytest.mark.ranks(1, 2, 3, comm="horovod", suite="slow"),
@@ -148,7 +148,6 @@ def test_a_function_gives_the_initial_weights_of_one_process(make, caplog):
     assert (state is not None) == (hvd.rank() == 0)
 
 
-@pytest.mark.slow
 def test_a_function_does_not_free_tensors_of_its_caller():
     biases = [torch.ones(WIDTH) for _ in range(depth())]
 
@@ -168,7 +167,6 @@ class Gained(nn.Linear):
         self.gain = nn.Parameter(torch.ones(1))  # unknown to reset_parameters()
 
 
-@pytest.mark.slow
 def test_models_on_the_meta_device_get_distinct_and_initialized_weights():
     with torch.device("meta"):
         model, incomplete = linears(), linears()
@@ -386,6 +384,7 @@ def assert_same_gradients(stage, alone):
     torch.testing.assert_close(own, {name: alone.get_parameter(name).grad for name in own})
 
 
+@pytest.mark.system
 @pytest.mark.parametrize(("name", "schedule"), CASES)
 def test_losses_gradients_and_evaluation_equal_those_of_one_process(name, schedule, device, caplog):
     make, loss_fn, arrange, lengths = STYLES[name]
@@ -549,7 +548,6 @@ def test_outputs_that_are_too_large_to_check_are_not_kept(caplog, monkeypatch):
 
 
 @pytest.mark.parametrize("number", [lambda count: count, torch.Tensor.item], ids=["tensor", "int"])
-@pytest.mark.slow
 def test_a_loss_that_weights_its_microbatches_is_not_weighted_twice(number):
     x, labels = batch(0)
     labels[:, 0] = 0
@@ -561,7 +559,6 @@ def test_a_loss_that_weights_its_microbatches_is_not_weighted_twice(number):
     torch.testing.assert_close(loss, tokens_loss(alone(x), labels).detach())
 
 
-@pytest.mark.slow
 def test_layers_can_be_frozen_and_unfrozen():
     x, _ = batch(0)
 
@@ -609,7 +606,6 @@ def test_all_stages_skip_a_step_in_which_one_overflows(fused, in_loss):
     torch.testing.assert_close(own, {name: alone.get_parameter(name) for name in own})
 
 
-@pytest.mark.slow  # imports the compiler
 def test_a_compiled_loss_is_averaged_over_the_microbatches():
     x, labels = batch(0)
     labels = labels.clamp(min=0)
@@ -675,7 +671,6 @@ def test_dropout_masks_are_independent_and_follow_the_global_seed(device):
     torch.testing.assert_close(gradients[2], gradients[0])
 
 
-@pytest.mark.slow
 def test_a_deterministic_model_leaves_the_global_generator_alone():
     x, _ = batch(0)
     _, stage = both(Stack, x)
@@ -684,7 +679,6 @@ def test_a_deterministic_model_leaves_the_global_generator_alone():
     assert torch.equal(torch.get_rng_state(), before)
 
 
-@pytest.mark.slow
 def test_hooks_for_logging_see_only_real_tensors(caplog):
     x, _ = batch(0)
     _, stage = both(
@@ -801,7 +795,6 @@ def test_tracing_leaves_no_fake_tensors_behind():
 # --- memory ---------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 def test_no_received_tensor_outlives_its_step():
     _, stage = both(linears, batch(0)[0])
     seen = []
@@ -887,7 +880,6 @@ def test_a_loss_that_needs_what_the_last_stage_lacks_is_refused():
 
 
 @pytest.mark.usefixtures("_stages")
-@pytest.mark.slow
 def test_a_loss_that_needs_what_a_hook_collects_in_another_stage_is_refused():
     x, _ = batch(0)
     model, collected = linears(), {"terms": []}
@@ -921,7 +913,6 @@ class SkippedInEvaluation(Stack):
 
 
 @pytest.mark.usefixtures("_stages")
-@pytest.mark.slow
 def test_a_model_that_cannot_be_evaluated_is_reported_before_training(caplog):
     _, stage = both(SkippedInEvaluation, batch(0)[0])
     assert ("after eval(), a batch like example_inputs" in caplog.text) == (hvd.rank() == 0)
@@ -938,14 +929,12 @@ def test_a_model_that_cannot_be_evaluated_is_reported_before_training(caplog):
         (Selective, "depends on its input's values"),
     ],
 )
-@pytest.mark.slow
 def test_data_that_bypasses_the_arguments_of_layers_is_refused(make, reason):
     with pytest.raises(OptionError, match=reason):
         both(make, batch(0)[0])
 
 
 @pytest.mark.usefixtures("_stages")
-@pytest.mark.slow
 def test_stages_with_different_batches_are_refused():
     _, stage = both(Stack, batch(0)[0])
     x, _ = batch(0, length=LENGTH + hvd.rank())
@@ -959,7 +948,6 @@ class Saving(Stack):
 
 
 @pytest.mark.usefixtures("_stages")
-@pytest.mark.slow
 def test_save_pretrained_saves_all_stages_or_nothing(tmp_path):
     alone, stage = both(Saving, batch(0)[0])
     with pytest.raises(UnsupportedError, match="of the pipeline itself"):
@@ -991,7 +979,6 @@ def text_batch():
     return encoding({"input_ids": ids, "attention_mask": mask, "labels": labels})
 
 
-@pytest.mark.slow  # imports Transformers
 @pytest.mark.parametrize("kind", ["llama", "mixtral", "gpt2", "pretrained", "bfloat16"])
 def test_language_models_train_and_are_saved_like_one_process(kind, tmp_path, caplog):
     auto = pytest.importorskip("transformers").AutoModelForCausalLM
@@ -1024,7 +1011,6 @@ def test_language_models_train_and_are_saved_like_one_process(kind, tmp_path, ca
     torch.testing.assert_close(saved.state_dict(), alone.state_dict())
 
 
-@pytest.mark.slow  # imports Transformers
 @pytest.mark.usefixtures("_stages")
 def test_attention_maps_of_other_stages_are_not_silently_missing():
     x = {**text_batch(), "output_attentions": True}

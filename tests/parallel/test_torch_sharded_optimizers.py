@@ -391,6 +391,7 @@ def test_a_grad_scaler_unscales_a_short_step(device):
         torch.testing.assert_close(result, results[0])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shard", ["optimizer", "gradients"])
 @pytest.mark.parametrize("clips", [False, True])
 def test_all_ranks_skip_a_short_step_in_which_one_overflows(shard, clips, device):
@@ -414,6 +415,7 @@ def test_all_ranks_skip_a_short_step_in_which_one_overflows(shard, clips, device
     torch.testing.assert_close(*(net.state_dict() for net in nets))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "seed", [1, *(pytest.param(n, marks=pytest.mark.slow) for n in range(2, 12))]
 )
@@ -440,6 +442,7 @@ def test_any_sequence_of_passes_matches_plain_torch(seed, device):
     torch.testing.assert_close(*(net.state_dict() for net in nets), rtol=0, atol=1e-10)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shard", ["optimizer", "gradients"])
 def test_models_may_finish_their_passes_at_different_times(shard, device):
     """This is the order in which the stages of an interleaved pipeline call backward."""

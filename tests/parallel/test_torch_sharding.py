@@ -183,6 +183,7 @@ def test_weights_may_arrive_during_the_next_forward_pass(model, monkeypatch):
         torch.testing.assert_close(one, other, **tolerance())
 
 
+@pytest.mark.slow
 def test_optimizers_of_two_models_take_turns(exchange, monkeypatch):
     """All of them exchange gradients and weights in the background, on ranks of different speed."""
     monkeypatch.setattr("hpc_dl.sync.zero.partition.BUFFER_BYTES", 1)
@@ -339,6 +340,7 @@ def test_norms_are_those_of_unscaled_gradients():
     torch.testing.assert_close(*norms)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shard", ["optimizer", "gradients"])
 @pytest.mark.parametrize("reentrant", [False, True])
 def test_passes_with_checkpoints_are_added_up(shard, reentrant, exchange):
@@ -423,6 +425,7 @@ def clipped_in_groups(net, optimizer):
     torch.nn.utils.clip_grad_norm_(everything, 0.005)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "fused", "options"),
     [
