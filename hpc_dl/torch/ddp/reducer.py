@@ -249,8 +249,8 @@ class RepeatedPassCheck:
         self._compression = compression
         self._parameter: torch.Tensor | None = None
         self._hook: RemovableHandle | None = None
-        self._averaged: tuple[weakref.ref[torch.Tensor], int] | None = None
-        """The gradient after the last reduction, and its version."""
+        self._averaged: tuple[weakref.ref[torch.Tensor], int, int] | None = None
+        """The gradient after the last reduction, its version, and that of the parameter."""
         self._is_done = False
 
     def watch(self, p: torch.Tensor) -> None:
@@ -268,15 +268,17 @@ class RepeatedPassCheck:
                 self._hook.remove()
             self._parameter = p
             self._hook = p.register_hook(_WeakHook(self._check))
-        self._averaged = None if p.grad is None else (weakref.ref(p.grad), p.grad._version)
+        grad = p.grad
+        self._averaged = None if grad is None else (weakref.ref(grad), grad._version, p._version)
 
     def _check(self) -> None:
         averaged = self._averaged
         self._averaged = None
-        grad = None if self._parameter is None else self._parameter.grad
-        if averaged is None or grad is None:
+        p = self._parameter
+        if averaged is None or p is None or (grad := p.grad) is None:
             return
-        if averaged[0]() is grad and averaged[1] == grad._version:
+        # A pass after the update belongs to another step, as that of a GAN's generator does.
+        if averaged[0]() is grad and averaged[1:] == (grad._version, p._version):
             # `grad.data.zero_()` keeps the version. Only one such check may wait for the device.
             self._is_done = True
             if grad.any():
