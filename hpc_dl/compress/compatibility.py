@@ -224,7 +224,7 @@ def optimizer_warning(optimizer: OptimizerTraits, scheme: Scheme) -> str | None:
         )
     if scheme.name == "eden" and not _keeps_loss(optimizer.family, "eden"):
         return (
-            "compression='eden' adds noise that costs about 1% of the loss with Adam, but can cost "
+            "compression='eden' adds noise that usually costs little with Adam, but can cost "
             "more with SGD, Muon and other optimizers. Use 'int8' unless you have compared the "
             f"losses with {optimizer.name}"
         )
