@@ -90,14 +90,11 @@ class Controller:
         if option.capture == "no" or self._selection.device == "gpu":
             slots = 1
 
-        def weight(session: Session) -> int:
-            return 2 if session.configuration.ranks > 1 else 1
-
         for session in list(self._waiting):
-            used = sum(weight(process.session) for process in self._running)
+            used = sum(process.session.slots for process in self._running)
             if session.problem:
                 self._report_problem(session)
-            elif not used or used + weight(session) <= slots:
+            elif not self._running or (slots > 1 and used + session.slots <= slots):
                 folder = self._config._tmp_path_factory.mktemp("s")
                 tests = self._record.outcomes(session), self._only(session)
                 self._running.append(

@@ -8,13 +8,15 @@ from pathlib import Path
 
 import pytest
 
-from harness import components, declarations
+from harness import components, declarations, durations
 from harness.declarations import SUITES, Configuration, Declared
 
 #: The values of ``--suite``.
 CHOICES = {**{name: (name,) for name in SUITES}, "ci": ("core", "system"), "all": SUITES}
 #: Each session imports the frameworks again, but a long one leaves the other cores idle at the end.
 FILES_PER_SESSION = 14
+#: Seconds that are assumed for a file which is not in the table of durations.
+UNMEASURED_SECONDS = 10.0
 
 
 @dataclass(frozen=True)
@@ -64,6 +66,13 @@ class Session:
     def files(self) -> list[Path]:
         """The files of ``args``."""
         return list(dict.fromkeys(Path(arg.partition("::")[0]) for arg in self.args))
+
+    @property
+    def slots(self) -> int:
+        """The share of the machine that this session takes. Tests on Slurm mostly wait."""
+        if self.uses_slurm:
+            return 0
+        return 2 if self.configuration.ranks > 1 else 1
 
     def nodeid(self, config: pytest.Config) -> str:
         """Return the ID under which a failure of the session as a whole is reported."""
@@ -121,5 +130,17 @@ def plan(config: pytest.Config, selection: Selection, area: str) -> list[Session
             Session(each, environment, uses_slurm, problem, args[start : start + size])
             for start in range(0, len(args), size)
         ]
-    # The longest come first.
-    return sorted(sessions, key=lambda each: (not each.uses_slurm, not each.configuration.ranks))
+    table = durations.read()
+    suites = CHOICES[selection.suite or "all"]
+
+    def seconds(session: Session) -> float:
+        total = 0.0
+        for file in session.files:
+            name = session.label(os.path.relpath(file, config.rootpath))
+            measured = [table[suite, name] for suite in suites if (suite, name) in table]
+            total += sum(measured) if measured else UNMEASURED_SECONDS
+        return total
+
+    # A long session that started late would leave the other cores idle at the end. Those that take
+    # two slots come first, because the others would fill each slot as soon as it is free.
+    return sorted(sessions, key=lambda each: (not each.uses_slurm, -each.slots, -seconds(each)))

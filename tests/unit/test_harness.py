@@ -8,6 +8,7 @@ import textwrap
 from pathlib import Path
 
 import pytest
+from harness import durations
 from waiting import wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
@@ -82,6 +83,31 @@ def test_the_closest_marker_decides_and_other_files_are_not_imported(project, ar
     assert project.run(*args.split()) == expected.split()
 
 
+def test_the_longest_session_of_the_last_run_starts_first(project):
+    (project.root / "tests/conftest.py").write_text(
+        "import pathlib, harness.durations\nharness.durations.TABLE = pathlib.Path('table')\n"
+    )
+    for name in "abc":
+        (project.root / "tests" / name).mkdir()
+        project.write(f"def test_it(): note('{name}')", f"{name}/test_{name}.py")
+    log = [
+        "suite: core (--suite=core|system)\n",
+        "tests/a/test_a.py .. 1.5 s\n",
+        "tests/a/test_a.py [2 ranks, mpi] .s 99.0 s\n",
+        "tests/c/test_c.py ... 8.0 s\n",
+        "tests/c/test_c.py . 8.0 s\n",
+        "suite: system (--suite=core|system)\n",
+        "tests/a/test_a.py . 99.0 s\n",
+    ]
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(durations, "TABLE", project.root / "table")
+        durations.write(durations.parse_log(log))
+    project.run("--jobs=1")
+    assert (project.root / "notes").read_text().split() == ["c", "b", "a"]
+    printed = durations.parse_log(project.output.splitlines())
+    assert set(printed) == {("core", f"tests/{name}/test_{name}.py") for name in "abc"}
+
+
 def test_tests_run_on_the_ranks_that_they_declare(project):
     project.write("""
         pytestmark = [pytest.mark.ranks(2), pytest.mark.ranks(1, suite="slow")]
@@ -112,6 +138,7 @@ def test_a_fault_of_one_rank_fails_its_test_and_the_others_still_run(project, fa
     assert "1 failed, 1 passed" in project.output
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("line", "message"),
     [
