@@ -40,7 +40,7 @@ ifndef IN_PARALLEL
 .NOTPARALLEL:
 endif
 .DELETE_ON_ERROR:
-.PHONY: help demo doctor venv horovod mock-gpus mock-horovod gpu-horovod components test \
+.PHONY: help demo doctor venv horovod mock-gpus mock-horovod gpu-horovod components ecosystem test \
         mock-tensorflow mock-tensorflow-horovod test-system test-all test-gpu lint docs bench fuzz clean distclean
 
 help:
@@ -58,7 +58,8 @@ help:
 	@echo 'make horovod         also build Horovod'
 	@echo 'make mock-gpus       install the CUDA build of torch, and build the mock GPUs'
 	@echo 'make mock-tensorflow also install the GPU build of TensorFlow for them'
-	@echo 'make components      install all of these, Slurm, and what else the tests need'
+	@echo 'make components      install all of these, Slurm, and what else CI needs'
+	@echo 'make ecosystem       install the scientific libraries that test-all tries'
 	@echo 'make mock-horovod    build Horovod with NCCL for the mock GPUs, as test-all does'
 	@echo '                     (for torch; mock-tensorflow-horovod is the one for TensorFlow)'
 	@echo 'make gpu-horovod     build Horovod with NCCL for test-gpu'
@@ -181,7 +182,9 @@ $(OPEN_MPI_4): | .venv/stamp-python
 components:
 	-tests/cluster/packages.sh
 	$(MAKE) --no-print-directory -k -j2 IN_PARALLEL=1 horovod mock-gpus .venv/stamp-simulator \
-	    $(ECOSYSTEM)/stamp $(EXTERNAL)/trackers/stamp $(OPEN_MPI_4) mock-tensorflow
+	    $(EXTERNAL)/trackers/stamp $(OPEN_MPI_4) mock-tensorflow
+
+ecosystem: $(ECOSYSTEM)/stamp
 
 # --- commands ----------------------------------------------------------------------------------
 
@@ -197,11 +200,17 @@ test: .venv/stamp-test
 # The tests of a component that could not be installed fail in CI, and are skipped elsewhere.
 test-system:
 	-$(MAKE) components
-	$(MAKE) lint
-	$(PYTHON) -m pytest --suite=system $(PYTEST_ARGS)
+	@# mypy uses one core for minutes, so it runs beside the tests.
+	$(MAKE) --no-print-directory -j2 IN_PARALLEL=1 lint system-suite
+
+# Tests that run make must not inherit its jobserver.
+.PHONY: system-suite
+system-suite: .venv/stamp-all
+	MAKEFLAGS= $(PYTHON) -m pytest --suite=system $(PYTEST_ARGS)
 
 test-all:
 	-$(MAKE) components
+	-$(MAKE) ecosystem
 	-$(MAKE) mock-horovod
 	-$(MAKE) mock-tensorflow-horovod
 	$(MAKE) lint

@@ -160,7 +160,7 @@ _CHECKS: dict[str, Callable[[], str]] = {
         "install nvcc of CUDA 13, and run `make mock-tensorflow-horovod`",
     ),
     "gpu_tensorflow_horovod": lambda: _gpu_horovod("tensorflow", GPU_TENSORFLOW_HOROVOD),
-    "ecosystem": lambda: _file(ECOSYSTEM / "stamp", "run `make components`"),
+    "ecosystem": lambda: _file(ECOSYSTEM / "stamp", "run `make ecosystem`"),
     "trackers": lambda: _file(TRACKERS / "stamp", "run `make components`"),
     "open_mpi_4": lambda: _file(
         OPEN_MPI_4 / "bin/mpiexec", "install micromamba, and run `make components`"
