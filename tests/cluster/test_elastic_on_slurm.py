@@ -35,6 +35,7 @@ else:
 """
 
 
+@pytest.mark.slow
 def test_ranks_and_their_replacements_get_the_cores_of_their_slots(
     cluster: Cluster, tmp_path: Path
 ) -> None:

@@ -18,6 +18,7 @@ if not mark.exists():
 """
 
 
+@pytest.mark.slow
 def test_each_task_goes_back_into_the_queue_for_itself(cluster: Cluster, tmp_path: Path) -> None:
     (tmp_path / "twice.py").write_text(TWICE)
     done = cluster.hpc_dl(

@@ -40,6 +40,7 @@ if hvd.rank() == 0:
 """
 
 
+@pytest.mark.slow
 def test_servers_have_nodes_of_their_own_and_a_rank_may_be_lost(
     cluster: Cluster, tmp_path: Path
 ) -> None:

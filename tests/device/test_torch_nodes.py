@@ -43,6 +43,7 @@ def train(net, optimizer, device, counted):
     return c
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("node_size", "compression"), [(2, "none"), (1, "none"), (1, "powersgd:rank=2")]
 )

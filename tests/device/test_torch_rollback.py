@@ -68,6 +68,7 @@ def test_the_loss_and_all_norms_take_one_copy_for_each_dtype(device, counted, dt
     assert math.isnan(Reading(None, [norms[1] * math.inf, norms[1] * math.nan]).values()[1])
 
 
+@pytest.mark.slow
 def test_a_rollback_names_the_rank_and_is_exact(tmp_path, device):
     (model, optimizer), x = make(device), torch.full((4, 8), 1.0 + hvd.rank(), device=device)
     with Checkpointer(hvd.broadcast_object(tmp_path), on_divergence="rollback") as checkpoint:
@@ -96,6 +97,7 @@ def test_the_norm_of_huge_gradients_does_not_overflow(device, dtype):
     assert list(map(float, gradients.take())) == [2.0**101]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     [

@@ -123,6 +123,7 @@ def test_weighted_allreduce_overlaps_backward_and_waits_once(device, counted, mo
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["diloco", "sparseloco"])
 def test_fragments_travel_on_the_device_without_a_wait(name, device, counted, warnings):
     options = {"strategy": f"{name}:every=2,fragments=2,delay=1", "dtype": torch.float32}
@@ -137,6 +138,7 @@ def test_fragments_travel_on_the_device_without_a_wait(name, device, counted, wa
     assert not warnings()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["diloco:every=2,delay=2", "allreduce:delayed=1"])
 def test_a_state_saved_on_the_device_resumes_anywhere(strategy, device):
     saved = Training(device, strategy=strategy).run(0, 3)
@@ -269,6 +271,7 @@ def test_optimizer_state_is_broadcast_from_the_device(all_on_device, device, cou
     torch.testing.assert_close(optimizer.state_dict()["state"], expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compression", ["none", "int8"])
 @pytest.mark.parametrize("options", [{}, {"strategy": "diloco:every=2"}], ids=str)
 def test_a_commit_stays_on_the_device(options, compression, device, counted):

@@ -83,6 +83,7 @@ def test_another_number_of_ranks_goes_on_alike():
     assert equal_on_all_ranks(run.net.get_weights())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["local_sgd:every=2", "parameter_server"])
 def test_a_strategy_goes_on_as_if_it_had_not_stopped(strategy):
     hvd.init()

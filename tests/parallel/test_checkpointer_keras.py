@@ -146,6 +146,7 @@ def test_a_nan_batch_does_not_cost_the_finite_checkpoint(folder, shard):
     assert all(np.isfinite(w).all() for w in net.get_weights())
 
 
+@pytest.mark.slow
 @not_on_jax
 @pytest.mark.parametrize("compression", ["topk:ratio=0.05", "onebit"])
 def test_large_jobs_average_residuals_while_reading_with_the_same_result(

@@ -75,6 +75,7 @@ def error(net):
     return float(np.square(predicted + net.get_weights()[3] - y).mean())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("spec", SPECS)
 def test_replicas_stay_equal_and_learn(spec):
     net = model()

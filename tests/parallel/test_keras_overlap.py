@@ -140,7 +140,14 @@ def assert_same(one, other):
 @two_threads
 @in_buckets
 @pytest.mark.parametrize(
-    "options", [{}, {"strategy": WEIGHTED}, {"shard": "optimizer"}, {"shard": "gradients"}], ids=str
+    "options",
+    [
+        {},
+        pytest.param({"strategy": WEIGHTED}, marks=pytest.mark.slow),
+        pytest.param({"shard": "optimizer"}, marks=pytest.mark.slow),
+        pytest.param({"shard": "gradients"}, marks=pytest.mark.slow),
+    ],
+    ids=str,
 )
 def test_the_last_layers_are_reduced_before_backward_reaches_the_first(options, monkeypatch):
     expected = expected_of(options.get("strategy"), hvd.size())
@@ -181,6 +188,7 @@ def test_gradients_are_gone_when_they_are_sent():
     assert all(v.value.grad is None for v in net.trainable_variables)
 
 
+@pytest.mark.slow
 @on_tensorflow
 def test_a_graph_computes_each_gradient_only_when_the_one_before_is_on_its_way():
     import tensorflow as tf
@@ -225,6 +233,7 @@ def test_the_first_layer_runs_before_the_last_has_its_weights(shard, monkeypatch
     np.testing.assert_array_equal(predicted, last.predict_on_batch(x))
 
 
+@pytest.mark.slow
 def test_weights_that_the_script_sets_meanwhile_stay():
     net = model(shard="optimizer")
     net.optimizer.gather_during_forward(net)
@@ -233,6 +242,7 @@ def test_weights_that_the_script_sets_meanwhile_stay():
     assert all((weights == 1).all() for weights in net.get_weights())
 
 
+@pytest.mark.slow
 @on_tensorflow
 def test_a_graph_that_does_not_wait_for_the_weights_is_an_error():
     import tensorflow as tf
@@ -320,6 +330,7 @@ def test_a_script_that_wraps_apply_gets_whole_gradients():
     assert_same(train(net).get_weights(), before)
 
 
+@pytest.mark.slow
 @two_threads
 def test_a_rank_may_repeat_a_backward_pass_that_has_failed(monkeypatch):
     fails, added, add = [], threading.Event(), chunks.ChunkedStep.add
@@ -370,6 +381,7 @@ def test_activations_may_be_computed_again():
     assert furthest(train(net).get_weights(), expected_of(None, hvd.size())) < 1e-6
 
 
+@pytest.mark.slow
 @on_tensorflow
 def test_a_graph_may_find_that_its_data_have_ended():
     import tensorflow as tf

@@ -173,6 +173,7 @@ def test_optimizers_in_attributes_are_broadcast():
     assert int(to_numpy(pair.for_one.iterations)) == hvd.size()
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(BACKEND == "jax", reason="JAX refuses a custom loop")
 @pytest.mark.parametrize("passes", [1, 2])
 def test_scales_of_float8_are_those_of_the_largest_values(passes):

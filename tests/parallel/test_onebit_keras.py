@@ -131,6 +131,7 @@ def test_replicas_stay_equal_to_the_bit(kind, rows):
     assert all(np.isfinite(w).all() for w in got)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "stop"), [("adam", 2), ("lamb", 4), ("adam", 6)])
 def test_a_saved_model_resumes_exactly(kind, stop, tmp_path):
     straight = take_given(model(), distributed(kind), range(9))

@@ -113,6 +113,7 @@ def test_replicas_stay_equal_to_the_bit_and_far_less_is_sent(kind, rows):
     assert compressed <= dense / 25
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("stop", [2, 5, 8])
 @pytest.mark.parametrize("compression_first", [False, True])

@@ -116,6 +116,7 @@ class Training:
         return [getattr(p, "to_local", p.detach)() for p in self.model.parameters()]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "how",
     [
@@ -146,6 +147,7 @@ def test_all_ranks_end_as_if_they_had_never_seen_the_batches(folder, how):
     torch.testing.assert_close(training.weights(), clean.weights(), rtol=0, atol=0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("how", "on_all_ranks"),
     [
@@ -182,6 +184,7 @@ def test_an_error_after_a_divergence_causes_a_rollback(folder, monkeypatch, how,
     torch.testing.assert_close(training.weights(), clean.weights(), rtol=0, atol=0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, {"compression": "int8"}], ids=str)
 def test_a_rollback_removes_a_parameter_group_from_the_reduction(folder, options):
     def run(checkpoint):

@@ -81,6 +81,7 @@ def test_an_upstream_gradient_may_have_another_dtype(session, name):
     assert session.run(gradient).dtype == np.float64
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("threads", [1, 4])
 def test_independent_collectives_pair_up_in_any_order(graph, threads):
     order = np.random.default_rng(hvd.rank()).permutation(8).tolist()
@@ -185,6 +186,7 @@ def test_training_equals_one_process(options, resource):
         np.testing.assert_allclose(weight, wanted, atol=1e-6)
 
 
+@pytest.mark.slow
 def test_compression_keeps_the_replicas_equal():
     hvd.init()
     batches = [[hvd.rank()]] * 3

@@ -267,6 +267,7 @@ def all_cases():
     ]
 
 
+@pytest.mark.slow
 def test_a_sample_of_all_cases(own, gloo):
     compare(own, gloo, random.Random(own.describe()).sample(all_cases(), 100))
 
@@ -532,6 +533,7 @@ def test_ddp_with_hooks_and_uneven_inputs(own, gloo, prepare, join):
     torch.testing.assert_close(got, expected, rtol=1e-2, atol=1e-3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compression", ["none", "fp16", "topk:ratio=1"])
 @pytest.mark.parametrize("initial", [False, True])
 def test_our_hook_divides_as_ddp_does_in_join(gloo, compression, initial):
@@ -543,6 +545,7 @@ def test_our_hook_divides_as_ddp_does_in_join(gloo, compression, initial):
     torch.testing.assert_close(got, expected, rtol=1e-2, atol=1e-3)
 
 
+@pytest.mark.slow
 @one_node
 @pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::UserWarning")
 @pytest.mark.parametrize("backend", ["eager", pytest.param("inductor", marks=pytest.mark.slow)])

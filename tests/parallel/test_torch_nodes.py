@@ -160,6 +160,7 @@ def test_the_nodes_begin_and_train_alike(mesh):
     assert (state.traffic().bytes_sent > 0) == (mesh["replicate"].size() > 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "compression", ["fp16", "powersgd:rank=4", "topk:ratio=0.15", ChunkedTopK(density=0.3)]
 )
@@ -173,6 +174,7 @@ def test_compression_between_nodes(mesh, compression):
     assert (traffic.bytes_sent < 0.8 * traffic.bytes_dense) == (mesh["replicate"].size() > 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reduced", ["last", "inside the node"])
 def test_accumulated_gradients(mesh, reduced):
     net = seeded()
@@ -193,6 +195,7 @@ def test_accumulated_gradients(mesh, reduced):
     assert state.traffic().steps == 1
 
 
+@pytest.mark.slow
 def test_mixed_precision(mesh):
     net = seeded()
     model = copy.deepcopy(net)
@@ -202,6 +205,7 @@ def test_mixed_precision(mesh):
     assert distance(model, reference(net)) < 0.1 * distance(model, net)
 
 
+@pytest.mark.slow
 def test_unused_parameters(mesh):
     net = seeded()
     hvd.shard_in_node(model := copy.deepcopy(net), mesh=mesh)
@@ -216,6 +220,7 @@ def test_unused_parameters(mesh):
 PLAN = {"blocks.*.up": ColwiseParallel(), "blocks.*.down": RowwiseParallel()}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nodes", ["several", "one"])
 def test_tensor_parallel_layers(mesh, nodes):
     inside = mesh["shard"].size()

@@ -141,6 +141,7 @@ TENSORS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CALLS)
 def test_gives_what_gloo_gives(groups, name):
     own, gloo = groups

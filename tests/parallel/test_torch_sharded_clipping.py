@@ -111,6 +111,7 @@ def assert_clips_alike(device, way, options, joins=False):
     torch.testing.assert_close(*results, rtol=1e-4, atol=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.ranks(3)
 @several
 @pytest.mark.parametrize("way", WAYS)
@@ -118,6 +119,7 @@ def test_clips_as_the_whole_optimizer(way, device):
     assert_clips_alike(device, WAYS[way], {"shard": "optimizer"}, joins=True)
 
 
+@pytest.mark.slow
 @several
 @pytest.mark.parametrize(
     "options", [{"shard": "gradients"}, {"shard": "optimizer", "compression": "powersgd:rank=2"}]
@@ -191,6 +193,7 @@ def test_a_rank_that_has_joined_follows_a_hook_once(compression):
     torch.testing.assert_close(results[1], whole, rtol=1e-4, atol=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "reset",
     [

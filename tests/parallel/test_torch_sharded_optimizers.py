@@ -313,6 +313,7 @@ def cases():
         yield pytest.param(name, *route, marks=marks)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "before", "after", "through"), list(cases()))
 def test_training_and_resuming_match_the_unsharded_optimizer(
     name, before, after, through, device, tmp_path

@@ -89,6 +89,7 @@ def test_only_whole_gradients_can_be_compressed_by_a_scheme():
         train(net := model(), optimizer_of(net, shard="gradients", compression="topk"))
 
 
+@pytest.mark.slow
 def test_mixed_precision_and_muon_train_to_the_same_bits(device):
     nets = []
     for shard in (None, "gradients"):
@@ -106,6 +107,7 @@ def test_mixed_precision_and_muon_train_to_the_same_bits(device):
     assert_equal(*nets)
 
 
+@pytest.mark.slow
 @pytest.mark.ranks(3)
 @either_way
 @pytest.mark.parametrize("options", [{"op": hvd.Sum}, {"gradient_predivide_factor": 3.0}], ids=str)
@@ -117,6 +119,7 @@ def test_gradients_are_scaled_as_without_sharding(options, device):
         torch.testing.assert_close(p, q)
 
 
+@pytest.mark.slow
 @either_way
 def test_gradients_have_the_type_and_order_of_their_weights(device):
     nets = []
@@ -152,6 +155,7 @@ def test_layers_of_any_type_may_thaw_and_freeze(device):
     assert_equal(*nets)
 
 
+@pytest.mark.slow
 @either_way
 def test_a_rank_that_has_joined_adds_up_passes(device):
     nets = [model(device), model(device)]
@@ -166,6 +170,7 @@ def test_a_rank_that_has_joined_adds_up_passes(device):
     assert_state(nets[1], state_of_last_rank(nets[0]))
 
 
+@pytest.mark.slow
 @either_way
 @several
 def test_a_rank_may_join_between_the_passes_of_a_step(device):

@@ -139,6 +139,7 @@ def test_trains_to_the_same_bits(make, shard, exchange, device):
         assert elements(divided) <= 1.05 * elements(whole) / hvd.size()
 
 
+@pytest.mark.slow
 @pytest.mark.ranks(3, suite="system")
 def test_whole_parameters_are_dealt_out_if_one_group_needs_them(device):
     nets = [model(device), model(device)]
@@ -230,6 +231,7 @@ def test_models_of_several_types_are_saved_as_before():
     assert file.tell() < net[0].weight.nbytes / 8
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compression", ["fp16", "powersgd:rank=2"])
 def test_gradients_may_be_compressed(compression, device):
     nets = [model(device), model(device)]
@@ -256,6 +258,7 @@ def test_the_norm_of_all_gradients_is_clipped(clip):
         torch.testing.assert_close(p, q)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compression", ["none", "powersgd:rank=2"])
 def test_gradients_that_only_other_ranks_have_are_unscaled_and_clipped(compression, device):
     both = [torch.nn.ModuleList([model(device), model(device)]) for _ in range(2)]
@@ -274,6 +277,7 @@ def test_gradients_that_only_other_ranks_have_are_unscaled_and_clipped(compressi
         torch.testing.assert_close(p, q)
 
 
+@pytest.mark.slow
 def test_all_ranks_skip_a_step_in_which_one_overflows(device):
     nets = [model(device), model(device)]
     for net, shard in zip(nets, (None, "optimizer"), strict=True):
@@ -293,6 +297,7 @@ def test_all_ranks_skip_a_step_in_which_one_overflows(device):
     assert_equal(*nets)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shard", ["optimizer", "gradients"])
 def test_losses_of_separate_models_may_have_calls_of_backward(shard, device):
     both = [torch.nn.ModuleList([model(device), model(device)]) for _ in range(2)]
@@ -360,6 +365,7 @@ def test_passes_with_checkpoints_are_added_up(shard, reentrant, exchange):
         torch.testing.assert_close(p, q)
 
 
+@pytest.mark.slow
 @several
 def test_a_step_after_an_error_is_reduced(exchange, device):
     nets = [model(device), model(device)]
@@ -374,6 +380,7 @@ def test_a_step_after_an_error_is_reduced(exchange, device):
     assert_equal(*nets)
 
 
+@pytest.mark.slow
 def test_passes_are_added_up_and_groups_may_follow(exchange, device):
     nets = [model(device), model(device)]
     for net, shard in zip(nets, (None, "optimizer"), strict=True):
@@ -390,6 +397,7 @@ def test_passes_are_added_up_and_groups_may_follow(exchange, device):
     assert_equal(*nets)
 
 
+@pytest.mark.slow
 def test_a_rank_that_has_joined_updates_its_part(exchange, device):
     nets = [model(device), model(device)]
     for net, shard in zip(nets, (None, "optimizer"), strict=True):
@@ -454,6 +462,7 @@ def test_a_rank_that_has_joined_follows_changes_of_gradients(change, fused, opti
     assert_state(nets[1], state_of_last_rank(nets[0]))
 
 
+@pytest.mark.slow
 def test_a_rank_that_has_joined_follows_gradients_after_the_reduction(device):
     both, last = (
         [torch.nn.ModuleList([model(device), model(device)]) for _ in range(2)],
@@ -470,6 +479,7 @@ def test_a_rank_that_has_joined_follows_gradients_after_the_reduction(device):
     assert_state(both[1], state_of_last_rank(both[0]), **tolerance())
 
 
+@pytest.mark.slow
 @pytest.mark.ranks(3, suite="system")
 def test_states_of_whole_optimizers_go_in_and_out(device):
     whole, divided, resumed = model(device), model(device), model(device)
@@ -500,6 +510,7 @@ class OwnLoading(torch.optim.AdamW):
         super().load_state_dict(state_dict)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [torch.optim.AdamW, OwnLoading])
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float64])
 def test_a_loaded_state_is_cast_to_the_dtype_of_the_parameters(kind, dtype):
@@ -585,6 +596,7 @@ def test_gradients_go_with_their_optimizer_and_the_model_trains_on():
     train(net, torch.optim.SGD(net.parameters(), 0.1))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shard", ["optimizer", "gradients"])
 def test_a_model_goes_on_with_another_optimizer(shard):
     """Whenever the garbage collector comes, which differs from rank to rank."""

@@ -90,6 +90,7 @@ def a_node_for_each_rank(monkeypatch):
     hvd.init()
 
 
+@pytest.mark.slow
 @pytest.mark.ranks(1, 3, suite="system")
 @pytest.mark.usefixtures("a_node_for_each_rank")
 def test_gossip_between_nodes_sends_in_pieces():
@@ -112,6 +113,7 @@ def test_options_that_a_strategy_would_ignore_are_refused():
         )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("spec", "fused", "clips"),
     [
@@ -156,6 +158,7 @@ def test_ranks_stay_in_step_when_a_grad_scaler_skips_on_one(spec, fused, clips, 
     assert furthest(net, run(scales=False)[0]) < 1e-6
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("idle", [(), (0,)])
 @pytest.mark.parametrize("spec", ["diloco", "gossip", "parameter_server", "allreduce:delayed=1"])
 def test_finish_averages_the_batch_norm_statistics_of_ranks_that_trained(spec, idle, device):

@@ -191,6 +191,7 @@ def resume(folder, before, after, **options):
     return [objects.by_name["model"] for objects in loading], usage
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("before", "after", "axis"),
     [
@@ -219,6 +220,7 @@ def test_any_layout_is_read_once_with_few_opens_and_little_memory(
     assert usage.memory <= 2 * sum(model.nbytes for model in models)
 
 
+@pytest.mark.slow
 def test_each_pipeline_stage_receives_only_the_means_of_its_own_residuals(tmp_path):
     models, usage = resume(tmp_path, (4, 1, 5), (2, 1, 3), residuals=True)
     assert usage.files["open"] <= 4 * 20
@@ -354,6 +356,7 @@ def test_ranks_without_messages_restore_together(tmp_path):
     run_threads(3, main)
 
 
+@pytest.mark.slow
 def test_a_compressing_optimizer_resumes_with_the_mean_residual(tmp_path):
     import torch
 
@@ -474,6 +477,7 @@ def test_a_cached_plan_follows_every_change_of_the_state(tmp_path, monkeypatch):
     assert len(plans) == 5, "steps 2 and 3 reuse the plan"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", SIZES)
 def test_rank_0_saves_and_restores_without_a_loop_over_all_boxes(tmp_path, size):
     first, second = save_twice(size, tmp_path, lines=True)

@@ -122,6 +122,7 @@ def _rare_thread_switches():
     sys.setswitchinterval(before)
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.usefixtures("_rare_thread_switches")
 def test_256_members_start_lose_a_node_admit_another_and_exit(monkeypatch):
@@ -210,6 +211,7 @@ def test_256_members_start_lose_a_node_admit_another_and_exit(monkeypatch):
             roster.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("size", "per_node"), [(20, 2), (18, 3)])
 def test_small_collectives_use_few_connections(size, per_node):
     """Ten nodes use the tree throughout; six exchange sums and rows directly."""

@@ -127,6 +127,7 @@ def test_looking_for_a_straggler_and_a_slow_link_costs_the_same_at_every_size(ro
     assert len(costs) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cause", ["data", "network"])
 def test_a_large_group_gathers_times_only_to_record_them(cause, tmp_path, monkeypatch):
     here = threading.local()

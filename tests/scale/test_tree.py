@@ -66,6 +66,7 @@ class TestManyRanks:
         assert len(between) == 2 * (SIZE // 8 - 1)
         assert not any(on_ranks(lambda comm: comm._gloo))
 
+    @pytest.mark.slow
     def test_a_mismatch_names_the_rank(self, on_ranks):
         def call(comm):
             with pytest.raises(MismatchError, match=r"rank 0: reduce 'a'; rank 201: reduce 'b'"):

@@ -137,6 +137,7 @@ def test_a_prompt_is_a_message_of_the_user(trained: Mapping[str, Finished]) -> N
     assert text.read_text().startswith("u:Shea:")
 
 
+@pytest.mark.slow
 def test_a_recurrent_model_is_not_packed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(prepare(tmp_path, "mamba"))
     template = TEMPLATE.replace(":", "=")

@@ -109,6 +109,7 @@ def test_a_packed_set_is_learned_and_tested(
     assert json.loads((run.folder / "classes.json").read_text()) == ["cat", "dog"]
 
 
+@pytest.mark.slow
 def test_folders_of_different_classes_are_refused(pictures: Path, run_job: RunJob) -> None:
     (pictures / "val" / "dog").rename(pictures / "val" / "wolf")
     run = run_job("resnet50", "--data", pictures, "--image-size", 32, ranks=0)

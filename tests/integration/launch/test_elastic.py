@@ -137,6 +137,7 @@ print("done at", step, "with", hvd.size(), flush=True)
     assert [rank for rank, *_ in ends(done.out)] == [0, 2, 3, 4]
 
 
+@pytest.mark.slow
 def test_strategies_go_on_without_lost_ranks(launch_elastic: Launch) -> None:
     """One is killed under each."""
     script = """
@@ -164,6 +165,7 @@ for victim, strategy in enumerate(("gossip", "round_robin", "parameter_server"),
     assert Counter(size for _, size, _ in ended) == {"3": 3, "2": 2, "1": 1}
 
 
+@pytest.mark.slow
 def test_an_error_on_a_rank_that_works_ends_the_job(launch_elastic: Launch) -> None:
     script = steps("if RANK == 1: raise ValueError('no such layer')")
     done = launch_elastic(script, "--elastic", "1:3")
@@ -172,6 +174,7 @@ def test_an_error_on_a_rank_that_works_ends_the_job(launch_elastic: Launch) -> N
     assert "[1] ValueError: no such layer" in done.err
 
 
+@pytest.mark.slow
 def test_ranks_follow_the_hosts(launch_elastic: Launch, hosts: Path) -> None:
     """A slot is taken away, a host is added, and a spare rank replaces a lost one at once."""
     before = """
@@ -216,6 +219,7 @@ def test_a_host_that_was_cut_off_is_used_again(three: Hosts, write: Callable[[st
     assert len(ends(out)) == 3
 
 
+@pytest.mark.slow
 def test_a_job_that_is_told_to_stop_saves_and_replaces_no_rank(start: Start) -> None:
     before = """
 from hpc_dl.checkpoint.scheduling.stop import StopWatcher
@@ -233,6 +237,7 @@ if comm.allreduce(np.array([watcher.reason_to_stop(0.0) or 0]))[0]: raise Interr
     assert "admitted" not in errors
 
 
+@pytest.mark.slow
 def test_a_job_with_too_few_ranks_starts_again(launch_elastic: Launch) -> None:
     before = "if RANK > 1: os.kill(os.getpid(), signal.SIGKILL)"
     hook = """

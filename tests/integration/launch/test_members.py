@@ -40,12 +40,14 @@ def test_an_error_on_one_rank_ends_the_job_with_its_traceback(launch_with_server
     assert "rank 1 failed with exit code 1: ValueError: no such layer" in done.err
 
 
+@pytest.mark.slow
 def test_a_job_that_has_lost_all_ranks_has_failed(launch_with_server: Launch) -> None:
     done = launch_with_server(TRAIN + "os.kill(os.getpid(), signal.SIGKILL)")
     assert done.code == 1
     assert "all workers were lost" in done.err
 
 
+@pytest.mark.slow
 def test_a_rank_that_exits_without_leaving_is_lost(launch_with_server: Launch) -> None:
     end = "if world.rank() == 0: os._exit(0)\nrunner.finish()\nprint('left', world.size())"
     done = launch_with_server(TRAIN + end)
@@ -55,6 +57,7 @@ def test_a_rank_that_exits_without_leaving_is_lost(launch_with_server: Launch) -
     assert re.search(r"rank 0 is lost \((its connection broke|it ended with exit code 0)", done.err)
 
 
+@pytest.mark.slow
 def test_a_rank_that_never_joins_has_failed(launch_with_server: Launch) -> None:
     done = launch_with_server("if RANK == 1: sys.exit(3)\n" + TRAIN)
     assert done.code == 3

@@ -69,6 +69,7 @@ def test_each_rank_gets_its_part_of_a_global_batch(tmp_path: Path) -> None:
     assert [row["efficiency"] for row in rows] == pytest.approx([1, 0.5])
 
 
+@pytest.mark.slow
 def test_a_size_that_has_failed_runs_again(tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(SCRIPT)
     command = [sys.executable, "-m", "hpc_dl.cli", "scaling", "train.py", "-n", "1,2"]

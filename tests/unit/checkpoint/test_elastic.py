@@ -148,6 +148,7 @@ class Training:
         assert set(self.model["large"]) == {steps}
 
 
+@pytest.mark.slow
 def test_ranks_are_lost_and_join_and_each_sample_is_used_once(tmp_path: Path) -> None:
     """Also the rank that has locked the folder, and while a checkpoint is written."""
 
@@ -375,6 +376,7 @@ def die_with_the_writer(training: Training, disk: SlowDisk) -> None:
     raise MemberKilled
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lost", [0, 1])
 def test_a_rank_is_lost_in_a_save_while_another_joins(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, lost: int
@@ -417,6 +419,7 @@ def test_a_rank_is_lost_in_a_save_while_another_joins(
     assert Store(tmp_path).contents().complete[0].step >= steps[2] - 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("waits_for", ["the next save", "leaving"])
 def test_a_rank_is_lost_while_the_others_wait_for_a_save(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, waits_for: str

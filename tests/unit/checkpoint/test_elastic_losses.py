@@ -73,6 +73,7 @@ def kill_at_message(checkpoint: Checkpointer, member: Member, last: int) -> None
 
 # The ranks look for checkpoints, verify one, read it, compare names, and load it. Each time the
 # first rank sends two messages, so that one of the others may go on, and these send one.
+@pytest.mark.slow
 @pytest.mark.parametrize(("lost", "message"), [(0, 2), (0, 6), (0, 8), (0, 10), (1, 2), (1, 5)])
 def test_the_others_restore_if_a_rank_is_lost_meanwhile(
     saved: Path, tmp_path: Path, lost: int, message: int

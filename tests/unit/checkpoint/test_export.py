@@ -69,6 +69,7 @@ def train_step(model: Any, optimizer: torch.optim.Optimizer) -> None:
     optimizer.zero_grad()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "settings"),
     [
@@ -173,6 +174,7 @@ def adapted(base: Path, method: str, **options: Any) -> Any:
     return model.eval()
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::UserWarning:peft")
 @pytest.mark.parametrize("name", ADAPTERS)
 def test_an_adapter_is_merged_or_written_alone(name: str, tmp_path: Path) -> None:
@@ -242,6 +244,7 @@ def test_custom_code_is_run_on_request_and_copied(
     assert_same_logits(load(out), model)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["transformers", "dcp"])
 def test_the_model_is_never_in_memory(kind: str, tmp_path: Path) -> None:
     model = tiny_model(hidden_size=256, intermediate_size=1024, num_hidden_layers=10)

@@ -132,6 +132,7 @@ def test_the_run_ends_as_if_it_had_never_seen_the_batches(tmp_path, faults):
     assert read_divergence(tmp_path) is None, "Slurm would not requeue the job"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("script_starts_them", [False, True])
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_a_return_to_step_0_repeats_the_start_of_persistent_workers(tmp_path, script_starts_them):
@@ -333,6 +334,7 @@ LOSSES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", LOSSES)
 def test_only_spikes_cause_a_rollback(tmp_path, name):
     losses, expected = LOSSES[name]
@@ -352,6 +354,7 @@ def test_saves_before_a_spike_is_confirmed_displace_no_checkpoint(tmp_path):
     assert len(Store(tmp_path).entries()) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("step", [3, 30])
 def test_a_gradient_whose_norm_overflows_is_a_spike(tmp_path, step):
     Training({step: "huge gradient"}).run(tmp_path).assert_never_saw([step])
@@ -387,6 +390,7 @@ CHANGES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("changed_at", [3, 7], ids=["before the save", "after the save"])
 @pytest.mark.parametrize("change", CHANGES)
 def test_a_rollback_undoes_what_the_script_has_changed_since_the_save(tmp_path, change, changed_at):
@@ -551,6 +555,7 @@ def test_nan_in_a_replaced_buffer_is_blamed_on_its_step(tmp_path):
     assert model.average == 10
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*torch.jit")
 @pytest.mark.parametrize(
     "wrap", [torch.jit.script, torch.fx.symbolic_trace, partial(torch.compile, backend="eager")]

@@ -78,6 +78,7 @@ def test_no_rank_waits_for_a_straggler_within_a_round(tmp_path: Path) -> None:
     assert first == second
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["local_sgd:every=1000", "diloco:every=8"])
 def test_a_stop_is_soon_and_resumes_exactly(tmp_path: Path, strategy: str) -> None:
     def stop(_: object) -> None:

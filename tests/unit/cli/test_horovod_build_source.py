@@ -33,6 +33,7 @@ def archive(tmp_path_factory: pytest.TempPathFactory) -> Path:
         missing(f"Horovod's source cannot be fetched here: {error}")
 
 
+@pytest.mark.slow
 def test_every_patch_fits_and_has_a_reason(archive: Path, tmp_path: Path) -> None:
     source = unpack(archive, tmp_path)
     before = {path: path.read_bytes() for path in source.rglob("*") if path.is_file()}
@@ -50,6 +51,7 @@ def test_every_patch_fits_and_has_a_reason(archive: Path, tmp_path: Path) -> Non
     assert all(len(patch.why) > 20 for patch in patches())
 
 
+@pytest.mark.slow
 def test_the_patched_source_suits_current_tools(archive: Path, tmp_path: Path) -> None:
     source = unpack(archive, tmp_path)
     apply_patches(source)
@@ -61,6 +63,7 @@ def test_the_patched_source_suits_current_tools(archive: Path, tmp_path: Path) -
         subprocess.run([sys.executable, "-m", "py_compile", path], check=True, timeout=60)
 
 
+@pytest.mark.slow
 def test_patches_cannot_be_applied_twice(archive: Path, tmp_path: Path) -> None:
     source = unpack(archive, tmp_path)
     apply_patches(source)

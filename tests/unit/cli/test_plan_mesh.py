@@ -79,6 +79,7 @@ def test_lora_needs_the_frozen_weights_in_16_bits_and_state_only_for_its_adapter
     assert "--lora needs the layers" in plan("--params", "7B", *CLUSTER, "--lora", "8").stderr
 
 
+@pytest.mark.slow
 def test_the_loss_of_a_long_sequence_does_not_grow_with_the_vocabulary():
     from hpc_dl.torch.parallel import chunked_loss
 
@@ -91,12 +92,14 @@ def test_the_loss_of_a_long_sequence_does_not_grow_with_the_vocabulary():
     assert small == large
 
 
+@pytest.mark.slow
 def test_a_70b_model_fits_512_gpus_also_if_only_its_size_is_known():
     row = chosen("--params", "70B", *CLUSTER, "--batch", "4", "--context", "4096")
     assert (row["ranks"], row["fits"], row["activation_checkpointing"]) == (512, True, True)
     assert row["mesh"]["shard"] > 8
 
 
+@pytest.mark.slow
 def test_too_few_ranks_get_the_number_that_is_enough(config):
     row = chosen("--model", config, "--memory", "80GB", "--ranks", "8", "--ranks-per-node", "8")
     assert row["fits"]
@@ -138,6 +141,7 @@ def test_the_probe_does_not_pad_its_tokens_to_the_chunks_of_a_state_space_layer(
     assert described("mamba2", chunk_size=2**50).limits.no_pipeline is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "sizes"),
     [
@@ -169,6 +173,7 @@ def test_a_block_saves_the_planned_activations(kind, sizes):
     assert planned == pytest.approx(two - one, rel=0.06)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "said"),
     [
@@ -185,6 +190,7 @@ def test_contradicting_options_are_refused(config, options, said):
     assert said in " ".join(done.stderr.split())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("text", [None, "{", "[]", '{"model_type": "resnet"}', '{"layers": 3}'])
 def test_a_file_that_is_no_language_model_config_is_refused(tmp_path, text):
     if text is not None:

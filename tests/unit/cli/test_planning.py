@@ -205,6 +205,7 @@ def test_without_a_number_of_ranks_it_takes_the_fewest() -> None:
     assert {row["ranks"] for row in in_nodes} == {6}
 
 
+@pytest.mark.slow
 def test_where_nothing_fits_it_says_how_many_ranks_do() -> None:
     said = plan("--memory", "20GB", "--ranks", "4").stdout
     assert "Nothing fits 20 GB on 4 ranks: pipeline=4, microbatches=16 needs 8.85 GB more" in said

@@ -48,6 +48,7 @@ def test_buckets_are_sent_when_they_are_full(tmp_path: Path) -> None:
     assert found["allreduce", 8]["step"] > found["allreduce", 2]["step"] + 0.7 * WIRE
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ranks", [2, 8, 1024])
 def test_int8_takes_a_quarter_of_the_time_on_slow_links(tmp_path: Path, ranks: int) -> None:
     """What a rank gathers of each other one shrinks with their number."""
@@ -69,6 +70,7 @@ def test_strategies_send_less_often_or_to_fewer(tmp_path: Path) -> None:
     assert alone == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("ranks", "ratio"), [(4, 18), (24, 35), (512, 35)])
 @pytest.mark.parametrize("has_torch", [True, False])
 def test_sparseloco_is_priced_by_its_exchange(

@@ -87,6 +87,7 @@ def test_complete_runs_come_first_and_diverged_ones_last(
     assert "hpc-dl sweep report" in page.output
 
 
+@pytest.mark.slow
 def test_settings_stay_text_in_the_table_the_figure_and_spreadsheets(tmp_path: Path) -> None:
     tags = ["=1+1", "@SUM(A1)", "-2+3", "$SCRATCH/a_b_c/$USER", "[/bold]", "-1e-3", "x" * 400]
     make_sweep(tmp_path, {tag: [0, -n] for n, tag in enumerate(tags)}, metric="$r_a_b$")
@@ -118,6 +119,7 @@ def dry_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[str], 
     return lambda text: CliRunner().invoke(main, ["sweep", "train.py", "--dry-run", *text.split()])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("typed", "second"),
     [

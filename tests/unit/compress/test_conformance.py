@@ -243,6 +243,7 @@ def test_the_suite_passes_a_correct_compressor(test: str) -> None:
     call(Rounding, test)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "test"), BROKEN)
 def test_the_suite_finds(kind: type[Compressor], test: str) -> None:
     with pytest.raises((AssertionError, RuntimeWarning)):

@@ -108,6 +108,7 @@ MODELS = st.lists(st.sampled_from([(256, 192), (64, 64), (70,)]), max_size=5).ma
 # --- prediction ---------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("spec", SPECS)
 @pytest.mark.parametrize("size", [1, 2, 3, 4])
 def test_bytes_are_those_that_the_engine_counts(spec: str, size: int) -> None:
@@ -194,6 +195,7 @@ def test_more_bandwidth_or_less_latency_never_makes_a_step_slower(
         assert after.sent == before.sent
 
 
+@pytest.mark.slow
 @settings(deadline=None)
 @given(MODELS, loads(), RANKS)
 def test_on_an_infinite_network_all_cost_the_same(
@@ -577,6 +579,7 @@ def test_the_other_ranks_do_what_this_one_does(size: int) -> None:
     assert comm.calls[-2].nbytes == 16 * (size - 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("spec", ["topk:ratio=0.1", "powersgd", "fp16"])
 def test_an_exchange_among_equal_ranks_is_that_of_real_ones(spec: str) -> None:
     """Among ranks that hold the same gradient."""

@@ -24,6 +24,7 @@ DENSER = {
 SPECS = [DENSER.get(name, name) for name in names() if name not in ("none", "signsgd")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("spec", [*SPECS, "sketch:kind=projection,ratio=0.5"])
 @pytest.mark.parametrize(
     "kind", ["int8", *(pytest.param(x, marks=pytest.mark.slow) for x in ("fp32", "bf16"))]

@@ -197,6 +197,7 @@ def _train(
         hvd.shutdown()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("spec", "error"), SPECS)
 def test_torch_encodes_rows_by_the_policy(spec: Any, error: float) -> None:
     def main(comm: Communicator) -> tuple[torch.Tensor, Any]:

@@ -91,6 +91,7 @@ def test_drawn_numbers_are_sorted_and_unique(total: int, part: float, key: int) 
     assert 0 <= drawn[0] <= drawn[-1] < total
 
 
+@pytest.mark.slow
 def test_drawn_numbers_are_uniform() -> None:
     total, count, times = 23, 5, 20_000
     drawn = np.concatenate(

@@ -86,6 +86,7 @@ def test_the_exchange_follows_the_recurrence_of_sparseloco() -> None:
                 np.testing.assert_array_equal(segment.of(trace.saved[number]["residual"]), error)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("residual", "size"), [("fp32", 3), ("bf16", 6), ("off", 6)])
 def test_the_resident_exchange_equals_that_on_the_host(residual: str, size: int) -> None:
     assert_like_the_host(error_feedback(ChunkedTopK(chunk=500), residual), size, wires=(4,))

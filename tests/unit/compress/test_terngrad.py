@@ -83,6 +83,7 @@ def _in_numpy() -> Iterator[None]:
         yield
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", SIZES)
 @pytest.mark.parametrize("scale", [1.0, 1e-39, 1e37, 0.0])
 @pytest.mark.parametrize("clip", [0.0, 2.5])
@@ -102,6 +103,7 @@ def test_compiled_code_gives_the_bytes_of_numpy(size: int, scale: float, clip: f
     assert results[0] == results[1]
 
 
+@pytest.mark.slow
 @given(
     size=st.sampled_from(SIZES),
     lengths=st.lists(st.integers(1, 2100), min_size=1, max_size=3),

@@ -40,6 +40,7 @@ def check(data: PackedDataset, train: Callable[[ShardedSampler, int | None], lis
     assert [sorted(epoch) for epoch in epochs] == [[*range(SAMPLES)]] * 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "loader_of",
     [lambda data, s: DataLoader(data, batch_sampler=s.batches, num_workers=1), tf_dataset],
@@ -76,6 +77,7 @@ def recording_model(used: list[int]) -> keras.Model:
     return model
 
 
+@pytest.mark.slow
 def test_fit(tmp_path: Path) -> None:
     data = PackedDataset(numbered(tmp_path, SAMPLES), transform=lambda s: (np.ones(1), s["n"]))
     used = list[int]()

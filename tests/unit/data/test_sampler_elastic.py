@@ -67,6 +67,7 @@ class Job:
         self.samplers[number].load_state_dict(first.state_dict())
 
 
+@pytest.mark.slow
 @settings(max_examples=200)
 @given(
     st.integers(1, 60),

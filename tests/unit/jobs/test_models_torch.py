@@ -17,6 +17,7 @@ def parameters(model: nn.Module) -> int:
     return sum(p.numel() for p in model.parameters())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("classes", "expected"), [(1000, 25_557_032), (10, 25_557_032 - 990 * 2049)]
 )
@@ -24,6 +25,7 @@ def test_resnet50_has_the_published_number_of_parameters(classes: int, expected:
     assert parameters(resnet50(classes)) == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [32, 65])
 def test_resnet50_maps_images_of_any_size_to_logits(size: int) -> None:
     model = resnet50(7).eval()

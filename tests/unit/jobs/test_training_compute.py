@@ -48,6 +48,7 @@ def start_run(options: dict[str, Any]) -> Path:
     return folder
 
 
+@pytest.mark.slow
 def test_accumulation_trains_like_a_larger_batch() -> None:
     """The last step of the epoch has 157 images, so its micro-batches differ in size."""
     common = ("--epochs", 1, "--checkpoint-every", 0, "--run-dir")

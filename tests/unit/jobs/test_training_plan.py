@@ -81,6 +81,7 @@ def stopped_after(steps: int, plans: list[TrainingPlan]) -> dict[str, Any]:
     return plans[-1].sampler.state_dict()
 
 
+@pytest.mark.slow
 @given(st.integers(5, 60), st.integers(1, 5), st.integers(1, 9), st.data())
 def test_a_resumed_plan_has_the_remaining_batches(
     n: int, size: int, batch_size: int, data: st.DataObject

@@ -32,6 +32,7 @@ def make_model() -> Any:
     return model
 
 
+@pytest.mark.slow
 def test_a_function_goes_on() -> None:
     """A rank is lost, which the others learn within a graph, and another joins."""
     joins, complete, taken = threading.Event(), threading.Barrier(3), dict[int, list[Any]]()
@@ -195,6 +196,7 @@ def test_each_sample_once_in_an_epoch(tmp_path: Path) -> None:
     assert counts[0].sum() > epochs * samples - 3, counts[0]  # fewer than there are ranks are left
 
 
+@pytest.mark.slow
 def test_a_directory_admits_ranks_between_epochs(tmp_path: Path) -> None:
     samples, steps, epochs = 12, 6, 5
     events = Events(lost_at=4, joins_at=14)
@@ -213,6 +215,7 @@ def test_a_directory_admits_ranks_between_epochs(tmp_path: Path) -> None:
     assert results[0][1].sum() == trained * samples // steps
 
 
+@pytest.mark.slow
 def test_ranks_join_between_epochs(tmp_path: Path) -> None:
     """Without a sampler ``fit`` goes on after a loss, and a new rank begins with an epoch."""
     samples, steps, epochs = 12, 6, 5

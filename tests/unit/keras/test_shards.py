@@ -40,6 +40,7 @@ def model_of(optimizer: Any, on_server: bool) -> KerasModel:
     return KerasModel(optimizer, variables, optimizer.apply, on_server)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_servers_know_the_paths_and_constraints_of_variables(name: str) -> None:
     optimizer = OPTIMIZERS[name]()

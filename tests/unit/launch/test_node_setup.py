@@ -52,7 +52,7 @@ def test_kernel_caches_are_node_local_unless_they_are_set(cache):
         assert all(Path(path).is_dir() and Path(path).parent == cache for path in environ.values())
 
 
-@pytest.mark.system
+@pytest.mark.slow
 @pytest.mark.needs("torch")
 def test_inductor_compiles_in_the_cache_of_its_node(cache, monkeypatch):
     from torch._inductor.runtime.runtime_utils import cache_dir

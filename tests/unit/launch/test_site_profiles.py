@@ -91,6 +91,7 @@ def test_a_variable_may_refer_to_the_one_before() -> None:
     assert lines == ['export FI_A="1" FI_B="2"', 'export FI_C="$FI_B"']
 
 
+@pytest.mark.slow
 def test_each_runtime_gets_its_own_settings() -> None:
     shifter = job("perlmutter-like", "image=a", "container=shifter")
     assert "(shifter --image=a '--module=gpu,nccl-plugin')" in shifter.script
@@ -109,6 +110,7 @@ def test_podman_gets_the_variables_of_the_rank_but_not_the_paths_of_the_host() -
     assert not {"--env=PATH", "--env=LD_LIBRARY_PATH", "--env-host", "--network=host"} & set(words)
 
 
+@pytest.mark.slow
 def test_podman_is_not_sent_a_signal_that_would_kill_it() -> None:
     assert "--signal=" in job("perlmutter-like", "image=a").script
     shared = job("perlmutter-like", "image=a", "container_args+=--mpi")
@@ -127,6 +129,7 @@ def test_resuming_with_another_runtime_names_the_settings_that_stay() -> None:
     assert "keeps the container_args and modules of podman-hpc" in resumed.warnings[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("runtime", ["podman-hpc", "{{ container }}"])
 def test_a_custom_template_for_podman(runtime: str) -> None:
     Path("own.j2").write_text(f"srun --mpi=pmix {runtime} run {{{{ container_args | words }}}} a")
@@ -173,6 +176,7 @@ def test_the_doctor_names_the_setting_that_the_site_lacks(profile: str, setting:
     assert not Path("ran").exists()
 
 
+@pytest.mark.slow
 def test_submit_warns_before_it_queues() -> None:
     output = CliRunner().invoke(main, "submit train.py --set modules=gcc,rocm").output
     assert output.index("`module load` fails for rocm ") < output.index("submitted job 7")
@@ -185,6 +189,7 @@ def test_the_doctor_does_not_pass_a_plugin_that_it_could_not_check() -> None:
     assert (done.exit_code, states["mpi"]) == (0, "absent")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["frontier-like", "lumi-like"])
 @pytest.mark.parametrize(
     ("pairs", "is_bound"),
@@ -219,6 +224,7 @@ def test_an_exported_nccl_debug_reaches_the_job() -> None:
         assert subprocess.getoutput(script) == expected
 
 
+@pytest.mark.slow
 @pytest.mark.needs("mpi4py")
 def test_submit_names_the_installed_open_mpi_under_crays_plugin() -> None:
     Path("srun").write_text("#!/bin/sh\nprintf ' pmix\\n cray_shasta\\n'\n")
@@ -258,6 +264,7 @@ def test_the_ranks_of_perlmutter_run_beside_their_gpus() -> None:
     assert "mask_cpu" not in job("perlmutter-like", "gpus_per_node=1").script
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["alps-like", "perlmutter-like"])
 def test_openmp_leaves_cores_for_loader_workers(name: str) -> None:
     for pairs, threads in (((), "8"), (("environment.OMP_NUM_THREADS=2",), "2")):

@@ -382,6 +382,7 @@ with tempfile.TemporaryDirectory() as copy:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_stat_and_listings_agree_with_open_after_any_changes(project, seed):
     draw, folders = random.Random(seed), ["conf", "conf/model", "conf/model/deep"]
@@ -624,6 +625,7 @@ def run_job():
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "damage",
     [

@@ -43,6 +43,7 @@ def train(directory: str | Path, lr: float, **options: Any) -> tuple[int, float]
     return done, optimizer.param_groups[0]["lr"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("named", ["relative", "absolute", "linked", "node-local", "plain array"])
 def test_each_task_resumes_its_own_checkpoints(become: Become, tmp_path: Path, named: str) -> None:
     options = {"node_local": tmp_path / "disk"} if named == "node-local" else {}
@@ -102,6 +103,7 @@ def test_a_new_run_logs_whose_checkpoint_it_continues_from(
         assert (f"by the run {tmp_path}/first (`train.py --lr=0.1`)" in caplog.text) == (done == 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("marked", ["not slow", pytest.param("slow", marks=pytest.mark.slow)])
 def test_the_files_of_a_script_are_guarded(marked: str, tmp_path: Path) -> None:
     """The cases need a process of their own, because an audit hook cannot be removed."""

@@ -37,6 +37,7 @@ def _values(seed: int) -> np.ndarray:
     return np.random.default_rng(seed).standard_normal(UNIT.size).astype("f4")
 
 
+@pytest.mark.slow
 @EACH
 def test_the_received_sum_and_the_residual_are_the_whole_sum(compression: str) -> None:
     sender, receiver = ErrorFeedback(_codec(compression)), _codec(compression)

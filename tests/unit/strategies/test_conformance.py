@@ -37,6 +37,7 @@ def test_all_names_are_tested() -> None:
     assert {make(variant).name for variant in (*VARIANTS, *SPARSE)} == set(names())
 
 
+@pytest.mark.slow
 class TestOurs(StrategyConformance):
     @pytest.fixture(params=[*VARIANTS, *(pytest.param(v, marks=pytest.mark.slow) for v in MORE)])
     def strategy(self, request: pytest.FixtureRequest) -> str:

@@ -61,6 +61,7 @@ def train(
     return model, taken
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", STRATEGIES)
 def test_a_rank_is_lost(strategy: str) -> None:
     for lost_at in (0, 55):
@@ -93,6 +94,7 @@ def test_gossip_along_a_ring_that_is_broken_keeps_the_model() -> None:
         np.testing.assert_allclose(model.flat, LeastSquares(dtype="f4").flat, rtol=1e-4)
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")  # of one killed
 @pytest.mark.parametrize(
     "strategy",

@@ -26,6 +26,7 @@ def test_owners_depend_on_the_set_of_servers_alone(servers: set[int], random) ->
         assert one.owners(key)[0] in servers
 
 
+@pytest.mark.slow
 @given(SERVERS, st.integers(51, 60))
 def test_pieces_move_only_to_the_server_that_joins(servers: set[int], new: int) -> None:
     before, after = hash_ring(servers), hash_ring({*servers, new})

@@ -81,6 +81,7 @@ def assert_equal(models: list[LeastSquares | None], expected: LeastSquares) -> N
         np.testing.assert_array_equal(model.flat, expected.flat)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compression", ["none", "int8"])
 @pytest.mark.parametrize("periods", [1, 2])
 def test_server_processes_and_threads_train_alike(compression: str, periods: int) -> None:
@@ -103,6 +104,7 @@ def train_without_faults(workers: int, compression: Any = "none", periods: int =
     return models[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lost", [3, 4, 5])
 @pytest.mark.parametrize("step", [0, 1, 17, 29])
 def test_no_update_is_lost_with_a_server_or_counts_twice(lost: int, step: int) -> None:
@@ -158,6 +160,7 @@ def test_without_replicas_shards_continue_from_snapshots_of_workers(
     assert "no server is left that has shard" in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "strategy", ["parameter_server", "parameter_server:mode=async", "downpour", "async_lock"]
 )
@@ -191,6 +194,7 @@ def test_a_server_joins_and_another_leaves() -> None:
     assert not late[0].is_alive()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["parameter_server", "parameter_server:mode=ssp", "downpour"])
 @pytest.mark.parametrize(
     "step",
@@ -208,6 +212,7 @@ def test_servers_without_replicas_may_be_lost_in_any_period(strategy: str, step:
     assert_equal(others, one)
 
 
+@pytest.mark.slow
 def test_one_server_after_the_other_joins_and_is_lost() -> None:
     """An outdated copy of a former owner is never used, whether it was dropped or not."""
     faults = FaultSchedule()
@@ -228,6 +233,7 @@ def test_one_server_after_the_other_joins_and_is_lost() -> None:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compression", ["none", "int8"])
 def test_a_resumed_run_survives_a_lost_server(compression: str) -> None:
     policy, half = [only("*", compression, min_bytes=0, min_ndim=1)], 7

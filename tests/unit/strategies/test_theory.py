@@ -32,6 +32,7 @@ def _together(momentum: float, delayed: int = 0) -> Array:
     return model.flat
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("momentum", [0.0, 0.9])
 @pytest.mark.parametrize(
     "spec",
@@ -58,6 +59,7 @@ def test_a_delayed_allreduce_takes_the_gradient_of_the_step_before() -> None:
     np.testing.assert_allclose(models[0].flat, _together(0.5, delayed=1), rtol=0, atol=1e-12)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compression", ["none", "int8", "topk:ratio=0.1"])
 @pytest.mark.parametrize("topology", ["ring", "exponential", "torus", "random", "complete"])
 @pytest.mark.parametrize("kind", ["dpsgd", "sgp", "adpsgd"])
@@ -105,6 +107,7 @@ def check_mean(spec: str, compression: str, prepare: Callable[[Any], None] = id)
     assert_mean_change(on_rank)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("periods", "steps"), [(1, (80, 1, 1, 1)), (40, (1, 1, 1, 1))])
 def test_residuals_of_compression_count_as_much_later(periods: int, steps: Any) -> None:
     """Also if most ranks have left since, or no rank has a new gradient."""

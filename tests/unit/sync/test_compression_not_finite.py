@@ -84,6 +84,7 @@ SPECS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "size", [1, 3, *(pytest.param(size, marks=pytest.mark.slow) for size in (2, 4))]
 )

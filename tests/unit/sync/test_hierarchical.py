@@ -126,6 +126,7 @@ def assert_same_states(first, second):
                 np.testing.assert_array_equal(one[name][key], two[name][key], key)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("spec", ["onebit", "int4:warmup=1", "topk:ratio=0.05", "topk:ratio=0.4"])
 def test_error_feedback_loses_nothing_and_a_resumed_run_has_the_same_bits(spec, device):
     run = partial(train, make(spec), 2, 3, device=device, limits=Limits(every=2))
@@ -143,6 +144,7 @@ def test_a_step_that_is_not_finite_in_one_slice_leaves_no_trace_in_any(spec, dev
     assert_same_states(states, train(make(spec), 2, 2, [0], device)[1])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("before", "after"), [((4, 1), (2, 2)), ((2, 2), (4, 1)), ((2, 2), (2, 3)), ((3, 2), (2, 3))]
 )
@@ -334,6 +336,7 @@ def test_rescaling_reaches_the_residuals_of_slices_and_loaded_ones(residual, dev
     run_threads(4, main)
 
 
+@pytest.mark.slow
 def test_eden_resumes_exactly_and_keeps_unused_rows_across_slices(device, monkeypatch):
     def table(x):
         return x[..., : 33 * 127].reshape(*x.shape[:-1], 33, 127)
@@ -352,6 +355,7 @@ def test_eden_resumes_exactly_and_keeps_unused_rows_across_slices(device, monkey
         assert table(whole[step]).any(1).tolist() == [row % 2 != step % 2 for row in range(33)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("nodes", "per_node"), [(3, 2), (6, 1), (2, 2), (3, 1)])
 def test_eden_keeps_the_replicas_equal_after_a_change_of_topology(nodes, per_node, device):
     size = nodes * per_node

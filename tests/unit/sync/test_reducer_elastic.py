@@ -59,6 +59,7 @@ def reduced_steps(compression: str | None, within_step: bool) -> list[list[Array
     return run_elastic_members(3, work)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "compression",
     [None, "fp16", "int8", "eden:warmup=0", "topk:ratio=0.1", "powersgd:rank=2", "onebit"],

@@ -38,6 +38,7 @@ def counted_ratio(scheme, size, unit, where=None):
     return allreduce_bytes(4 * unit.size, size) / np.mean(run_threads(size, main))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [4, 8, pytest.param(65, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("name", SCHEMES)
 def test_the_predicted_ratio_is_that_of_the_counters(name, size):
@@ -104,6 +105,7 @@ def test_a_plugin_that_refuses_slices_is_predicted_to_gather():
     assert traffic_ratio(Whole(), 8, [Unit.single("w", (64, 64))]) == pytest.approx(1, rel=0.01)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", [None, "diloco:every=2,fragments=2"])
 @pytest.mark.parametrize(("rows", "warnings"), [(1, 1), (64, 0)])
 def test_a_job_warns_once_of_its_own_parameters(strategy, rows, warnings, caplog):

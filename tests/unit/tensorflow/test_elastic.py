@@ -26,6 +26,7 @@ FIRST, LOST_AT = 3, 4
 TOGETHER, OTHERS = 16, 4
 
 
+@pytest.mark.slow
 def test_a_graph_averages_over_the_ranks_that_there_are() -> None:
     """Dense and sparse gradients, and those of local variables, with the size read in each run."""
     joins, complete = threading.Event(), threading.Barrier(FIRST)

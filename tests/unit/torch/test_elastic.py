@@ -124,6 +124,7 @@ def test_the_samples_that_are_left_are_distributed_anew(monkeypatch: pytest.Monk
     assert shares(3) != begin
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("ranks_per_node", "shard"), [(0, None), (1, None), (0, "optimizer"), (1, "optimizer")]
 )

@@ -56,6 +56,7 @@ def train(member: Member, folder: Path, each: Any, **options: Any) -> tuple[int,
     return first, torch.cat([p.detach().reshape(-1) for p in model.parameters()])
 
 
+@pytest.mark.slow
 def test_ranks_are_lost_join_and_leave(tmp_path: Path) -> None:
     """Two that are neighbours leave together; the result is that of one whole optimizer."""
     members: dict[int, Member] = {}
@@ -119,6 +120,7 @@ def test_a_large_job_prefetches_only_the_shards_that_it_loads(
     assert not [key for files in opened for key, unread in files.prefetched.items() if unread]
 
 
+@pytest.mark.slow
 def test_a_rank_is_lost_at_any_point_of_a_loop() -> None:
     def main(comm: Any, member: Member) -> torch.Tensor:
         model = copy.deepcopy(SMALL)
@@ -139,6 +141,7 @@ def test_a_rank_is_lost_at_any_point_of_a_loop() -> None:
             torch.testing.assert_close(weights, expected, msg=f"point {last}")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rolls_back", [False, True])
 def test_a_rank_is_lost_while_weights_are_gathered_during_forward(
     rolls_back: bool, monkeypatch: pytest.MonkeyPatch

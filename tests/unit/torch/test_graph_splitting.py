@@ -233,6 +233,7 @@ def compare(net: nn.Module, **options: Any) -> int:
 QUICK = mapped, autocast, changed_activation, towers, unused_head, attention_kernel
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "forward", [f if f in QUICK else pytest.param(f, marks=pytest.mark.slow) for f in SUBGRAPHS]
 )

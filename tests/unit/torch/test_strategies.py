@@ -95,6 +95,7 @@ def ends(
     return run_threads(SIZE, on_rank)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["local_sgd:every=4", "gossip", "parameter_server"])
 def test_shutdown_finishes_strategies(strategy: str) -> None:
     """Also where the script has dropped its optimizer."""
@@ -237,6 +238,7 @@ def test_only_averages_have_weights() -> None:
         ends(lambda net, rank: wrapped(net, "allreduce", op=hvd.Sum).count_samples(3))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", [*REPEATABLE, "allreduce:delayed=1"])
 def test_a_resumed_run_ends_like_a_straight_one(strategy: str) -> None:
     for one, other in run_threads(SIZE, lambda comm: resume(strategy, comm)):
@@ -356,6 +358,7 @@ def test_layers_that_no_rank_uses_do_not_change(strategy: str) -> None:
     ends(train)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["diloco:every=2", "parameter_server"])
 def test_large_jobs_load_one_strategy_state_after_a_resize(strategy, tmp_path, monkeypatch):
     """The other ranks' arrays are skipped, which must not change the training run."""

@@ -153,6 +153,7 @@ def freezes_a_layer(net: Any, optimizer: Any, step: int) -> None:
     plain(net, optimizer, step)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "script",
     [
