@@ -170,6 +170,7 @@ def update_of_one_process(optimizer, clipping, skipped, start, end):
 @pytest.mark.parametrize("case", CASES, ids=str)
 def test_a_case_trains_and_resumes(case, device, counted, tmp_path, monkeypatch, caplog):
     folder = hvd.broadcast_object(tmp_path)
+    recommended.forget_warnings()
     choosers = recommended.prefer_the_last_candidate(monkeypatch)
     guard = parameters if case.layout == "ddp" else replica_guard
     checks = recommended.record_replica_checks(monkeypatch, guard)

@@ -152,6 +152,7 @@ def update_of_one_process(optimizer, clipping, skipped, start, end):
 )
 def test_a_case_trains_and_resumes(case, tmp_path, monkeypatch, caplog):
     folder = hvd.broadcast_object(tmp_path)
+    recommended.forget_warnings()
     choosers = recommended.prefer_the_last_candidate(monkeypatch)
     checks = recommended.record_replica_checks(monkeypatch, parameters)
     batches = case.steps * case.passes

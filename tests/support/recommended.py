@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 
 from hpc_dl import world
+from hpc_dl.sync import options
 from hpc_dl.sync.auto import choose
 
 #: The smallest square matrix of float32 that the default rules compress has this many rows.
@@ -138,6 +139,11 @@ def assert_same_update(case, update, expected):
     """Compare the change of the weights in the last steps with that in a single process."""
     error = np.linalg.norm(update - expected) / np.linalg.norm(expected)
     assert error < ERRORS[case.precision] + ERRORS[case.scheme], error
+
+
+def forget_warnings():
+    """Let a case warn of its optimizer again, if an earlier test in this process has done so."""
+    options._warn.cache_clear()
 
 
 def assert_only_expected_warnings(case, caplog):
