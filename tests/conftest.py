@@ -57,10 +57,16 @@ def pytest_configure(config: pytest.Config) -> None:
             signal.signal(number, default)
 
 
-def pytest_collection_finish(session: pytest.Session) -> None:
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Iterator[None]:
     """Keep the garbage collector from searching all modules and tests: that takes a second."""
-    if not _is_rank(session.config):
+    thresholds = gc.get_threshold()
+    gc.set_threshold(*thresholds[:2], 1000)  # The imports would cause several full collections.
+    try:
+        return (yield)
+    finally:
         gc.freeze()
+        gc.set_threshold(*thresholds)
 
 
 def pytest_runtest_teardown() -> None:

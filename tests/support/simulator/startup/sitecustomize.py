@@ -1,13 +1,14 @@
 """With ``HPC_DL_TEST_DEVICE=sim``, importing torch also installs the simulated accelerator.
 
 With ``HPC_DL_TEST_OMISSIONS=FILE``, warnings about omissions are also appended to that file.
+In every process, full garbage collections are rarer, so that frameworks are imported sooner.
 Python runs this file at its start if the directory is on ``PYTHONPATH``.
 """
 
+import gc
 import os
 import sys
 from collections.abc import Callable, Sequence
-from importlib.abc import MetaPathFinder
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any
@@ -35,7 +36,7 @@ def _after_loading(loader: Any, action: Callable[[], None]) -> None:
     loader.exec_module = exec_module
 
 
-class SimulatorFinder(MetaPathFinder):
+class SimulatorFinder:
     """Installs the simulated accelerator when torch has been imported."""
 
     def find_spec(
@@ -50,6 +51,10 @@ class SimulatorFinder(MetaPathFinder):
             _after_loading(spec.loader, _install_simulator)
         return spec
 
+
+# Full collections find almost nothing during imports, but take a tenth of their time. Young objects
+# are collected as usual, and so is everything at exit.
+gc.set_threshold(*gc.get_threshold()[:2], 200)
 
 if os.environ.get("HPC_DL_TEST_DEVICE") == "sim":
     sys.meta_path.insert(0, SimulatorFinder())
