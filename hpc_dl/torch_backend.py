@@ -20,9 +20,11 @@ NAME = "hpc_dl"
 OLDEST_TORCH = (2, 6)
 #: If this variable is ``hpc_dl``, scripts that request gloo, or no backend, get this one.
 DDP_BACKEND = "HPC_DL_DDP_BACKEND"
-#: Copies of ``sweep_task.TASK`` and ``framework_variables.LAUNCH_VARIABLES``. Importing those
-#: modules would slow down every ``import torch``.
-_TASK, _LAUNCH_VARIABLES = "HPC_DL_TASK", "HPC_DL_LAUNCH_VARIABLES"
+#: Copies of ``sweep_task.TASK``, ``framework_variables.LAUNCH_VARIABLES`` and
+#: ``launcher_env.ATTACH``. Importing those modules would slow down every ``import torch``.
+_TASK = "HPC_DL_TASK"
+_LAUNCH_VARIABLES = "HPC_DL_LAUNCH_VARIABLES"
+_ATTACH = "HPC_DL_ATTACH"
 
 
 def check_autoload() -> None:
@@ -69,6 +71,8 @@ def _register() -> None:
     use_cpus_in_accelerate(os.environ)
     if _TASK in os.environ:  # No worker runs the processes of a shell script or mp.spawn.
         import_module("hpc_dl.health.sweep_guard").install()
+    if _ATTACH in os.environ:
+        import_module("hpc_dl.launch.rank.attachment").prepare()
     if not dist.is_available() or NAME in dist.Backend.backend_list:
         return
     dist.Backend.register_backend(NAME, _create, extended_api=True, devices=["cpu"])

@@ -14,4 +14,5 @@ trap '' USR1  # An early warning must not kill the job during its setup.
 # Load modules and activate the Python environment here.
 
 export HPC_DL_COMM=horovod
+# export HPC_DL_STEP_TIMEOUT=3600  # Restart after an hour without a step, even if a rank is busy.
 exec hpc-dl supervise srun --cpus-per-task="$SLURM_CPUS_PER_TASK" --gpu-bind=none python3 train.py "$@"

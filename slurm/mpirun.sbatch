@@ -13,4 +13,5 @@
 trap '' USR1  # An early warning must not kill the job during its setup.
 # Load modules and activate the Python environment here.
 
+# export HPC_DL_STEP_TIMEOUT=3600  # Restart after an hour without a step, even if a rank is busy.
 exec hpc-dl supervise mpirun --bind-to none python3 train.py "$@"

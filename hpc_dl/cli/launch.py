@@ -18,6 +18,7 @@ from hpc_dl.cli.options import (
     host_options,
     parse_time,
     read_host_options,
+    step_timeout_option,
 )
 from hpc_dl.core.framework_variables import split_hosts
 from hpc_dl.core.launcher_env import (
@@ -28,6 +29,7 @@ from hpc_dl.core.launcher_env import (
     LAUNCHED,
     NEW_RUN_DIR,
     RUN_DIR,
+    STEP_TIMEOUT,
     TIMELINE,
 )
 from hpc_dl.core.resources import cores
@@ -289,6 +291,7 @@ def _check_timeline(path: Path, may_lose_ranks: bool) -> str:
     help="End a job that has made no progress for this long, and restart it from its checkpoint. "
     "An elastic job evicts the hung rank instead. Default: hangs are only diagnosed.",
 )
+@step_timeout_option
 @click.option(
     "--ddp-backend",
     type=click.Choice([NAME]),
@@ -333,6 +336,7 @@ def command(
     allocation: bool = False,
     nproc_per_node: str | None = None,
     nnodes: int | None = None,
+    step_timeout: float = 0.0,
 ) -> None:
     """Run a Python script on several ranks, on this machine, over ssh or in an allocation.
 
@@ -374,8 +378,9 @@ def command(
       hpc-dl launch -n 2 --mpirun-arg=--report-bindings train.py
     """
     environment = _parse_environment(env)
-    if HANG_TIMEOUT in os.environ and not hang_timeout:  # The option overrides the variable.
-        environment.setdefault(HANG_TIMEOUT, "0")
+    for variable, seconds in ((HANG_TIMEOUT, hang_timeout), (STEP_TIMEOUT, step_timeout)):
+        if variable in os.environ and not seconds:  # The option overrides the variable.
+            environment.setdefault(variable, "0")
     if deadline is not None:
         environment[DEADLINE] = f"{deadline:.0f}"
     if ddp_backend is not None:
@@ -432,6 +437,7 @@ def command(
         elastic_timeout=elastic_timeout,
         merge_output=not no_merge,
         hang_timeout=hang_timeout,
+        step_timeout=step_timeout,
         all_hosts=assign_ranks(slots),
         allocation=site,
     )

@@ -64,7 +64,8 @@ _REFUSED = {
     "--tcp": "pass --env OMPI_MCA_pml=ob1 --env OMPI_MCA_btl=self,tcp",
     "--timeline-mark-cycles": "pass --env HOROVOD_TIMELINE_MARK_CYCLES=1",
     "--no-stall-check --stall-check-warning-time-seconds --stall-check-shutdown-time-seconds": (
-        "hangs are diagnosed anyway, and --hang-timeout SECONDS ends them"
+        "hangs are diagnosed anyway, and --hang-timeout SECONDS ends them. Under --as-horovod, "
+        "Horovod's HOROVOD_STALL_* variables apply too"
     ),
     "--fusion-threshold-mb": f"{_TUNING} HOROVOD_FUSION_THRESHOLD=BYTES",
     "--cycle-time-ms": f"{_TUNING} HOROVOD_CYCLE_TIME=MS",

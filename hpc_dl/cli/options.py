@@ -13,6 +13,7 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
+from hpc_dl.core.launcher_env import STEP_TIMEOUT
 from hpc_dl.errors import OptionError
 from hpc_dl.launch.driver.hostfile import read_host_list, read_hostfile
 
@@ -127,6 +128,19 @@ def _parse_quantity(text: str, kind: str, units: Mapping[str, float], example: s
     return value
 
 
+STEP_TIMEOUT_HELP = (
+    "End and restart a job in which no rank has taken a step, read a batch, started a collective "
+    "or called hpc_dl.health.progress() for this long, however busy it looks. It applies from the "
+    "first step to the end of the script. Default: 0, which is no limit."
+)
+step_timeout_option = click.option(
+    "--step-timeout",
+    type=float,
+    default=0.0,
+    metavar="SECONDS",
+    envvar=STEP_TIMEOUT,
+    help=STEP_TIMEOUT_HELP,
+)
 as_horovod_option = click.option(
     "--as-horovod",
     is_flag=True,

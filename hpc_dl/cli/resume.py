@@ -14,7 +14,7 @@ from hpc_dl.launch.snapshot.storage import describe_changes
 
 _SETTINGS = (
     *("nodes", "tasks_per_node", "gpus_per_node", "cpus_per_task", "mem", "time"),
-    *("partition", "account", "hang_timeout"),
+    *("partition", "account", "hang_timeout", "step_timeout"),
 )
 
 

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 import click
 
-from hpc_dl.cli.options import as_horovod_option
+from hpc_dl.cli.options import STEP_TIMEOUT_HELP, as_horovod_option
 from hpc_dl.cli.run_status import jobs_of, wait_for
 from hpc_dl.core.launcher_env import AS_HOROVOD, EXCLUDE_SLOW, MIRROR, real_path
 from hpc_dl.core.run_identity import CONTINUE_FROM
@@ -47,6 +47,7 @@ _SETTINGS = {
         "End a job that has made no progress for this long, and restart it from its checkpoint; "
         "0 disables it. Default: that of the site profile.",
     ),
+    "step_timeout": (click.IntRange(min=0), STEP_TIMEOUT_HELP),
     "stage_data": (
         str,
         "Copy this file or directory to each node's local disk. Script arguments that name it are "
@@ -80,7 +81,7 @@ SBATCH_OPTIONS = {
     "nodelist": ("NODES", "Nodes to run on."),
     "exclude": ("NODES", "Nodes to avoid."),
 }
-_METAVARS = {"stage_data": "PATH", "hang_timeout": "SECONDS"}
+_METAVARS = {"stage_data": "PATH", "hang_timeout": "SECONDS", "step_timeout": "SECONDS"}
 
 
 #: The sections of --help. All other options come last.
@@ -92,7 +93,7 @@ _SECTIONS = {
     "dependency array sbatch-arg",
     "Code and data": "module shell-per as-horovod snapshot run-dir stage-data stage-env "
     "stage-background",
-    "Fault tolerance": "elastic grow hang-timeout exclude-slow",
+    "Fault tolerance": "elastic grow hang-timeout step-timeout exclude-slow",
 }
 
 

@@ -6,9 +6,10 @@ from pathlib import Path
 
 import click
 
-from hpc_dl.cli.options import as_horovod_option
-from hpc_dl.core.launcher_env import AS_HOROVOD, HANG_TIMEOUT, RUN_DIR
+from hpc_dl.cli.options import as_horovod_option, step_timeout_option
+from hpc_dl.core.launcher_env import AS_HOROVOD, HANG_TIMEOUT, RUN_DIR, STEP_TIMEOUT
 from hpc_dl.errors import OptionError
+from hpc_dl.health.settings import DEFAULT_HANG_TIMEOUT, check_timeout
 from hpc_dl.launch.slurm.settings import Settings
 from hpc_dl.launch.slurm.supervised_run import supervise
 
@@ -26,12 +27,13 @@ from hpc_dl.launch.slurm.supervised_run import supervise
 @click.option(
     "--hang-timeout",
     type=click.FloatRange(min=0),
-    default=1800,
+    default=DEFAULT_HANG_TIMEOUT,
     show_default=True,
     metavar="SECONDS",
     envvar=HANG_TIMEOUT,
     help="Restart a job that has made no progress for this long. With 0, hangs are only diagnosed.",
 )
+@step_timeout_option
 @click.option(
     "--restarts",
     type=click.IntRange(min=0),
@@ -48,32 +50,36 @@ def command(
     hang_timeout: float,
     restarts: int,
     as_horovod: bool,
+    step_timeout: float = 0.0,
 ) -> None:
     """Run the training of your own batch script, and restart it when it is interrupted.
 
-    Put `exec hpc-dl supervise` before the script's srun, mpirun or container command. The job then
-    saves before its time limit and is requeued, as it is after a preemption or a node failure. It
-    restarts after a hang or a device error. `status`, `logs`, `cancel` and `report` take its ID.
+    Put `hpc-dl supervise` before the script's srun, mpirun or torchrun command. The job then saves
+    before its time limit and is requeued, as it is after a node failure. It restarts after a hang
+    or a device error. `status`, `logs`, `cancel` and `report` take its ID.
 
-    The first `python SCRIPT.py` or `python -m MODULE` in COMMAND runs through hpc_dl's worker
-    module. If COMMAND is only a script with its arguments, srun starts one rank per task.
+    A rank is the process that calls hvd.init() or init_process_group(), whatever shells,
+    containers or launchers lie in between. If COMMAND is only a script with its arguments, srun
+    starts one rank per task.
 
     \b
-    The batch script needs:
+    To save on a preemption too, write `exec hpc-dl supervise ...` and add:
       #SBATCH --signal=B:USR1@300
-      #SBATCH --requeue
-      #SBATCH --open-mode=append
 
     \b
     Examples:
       hpc-dl supervise srun python train.py --epochs 90
       hpc-dl supervise --hang-timeout 600 mpirun python train.py
+      hpc-dl supervise srun torchrun --nnodes 2 ... train.py
       hpc-dl supervise srun apptainer exec --nv train.sif python3 train.py
       hpc-dl supervise train.py
     """
     if words[0].partition("=")[0].isidentifier() and "=" in words[0]:
         raise OptionError(f"{words[0]} is not a command; export the variable in an earlier line")
+    check_timeout("--step-timeout", step_timeout)
     environ = dict(os.environ)
+    if step_timeout or STEP_TIMEOUT in environ:
+        environ[STEP_TIMEOUT] = f"{step_timeout:g}"
     environ[HANG_TIMEOUT] = f"{hang_timeout:g}"
     if as_horovod:
         environ[AS_HOROVOD] = "1"

@@ -100,7 +100,7 @@ _exit_status = 0
 
 def track_exit() -> None:
     """Patch ``sys.exit`` so that ``fails`` can detect a nonzero exit without the worker."""
-    on_uncaught_exit.install(_note_exit)
+    on_uncaught_exit(_note_exit)
 
 
 def _note_exit(code: object) -> None:

@@ -55,6 +55,8 @@ class StallWatchdog:
     def __init__(self, name: str, rank: int, size: int):
         self.warn_seconds = 0.0 if probe.is_active else WARN_SECONDS
         self.abort_seconds = 0.0
+        self.aborts_join = True
+        """Whether ``abort_seconds`` also applies to a rank that waits in ``join()``."""
         self.arrivals: ArrivalCounters | None = None
         """Counters of this node's ranks, if the communicator shares memory with them."""
         self.has_remote_ranks = False
@@ -172,7 +174,8 @@ class StallWatchdog:
         if self.warn_seconds > 0 and last.next_warning <= waited:
             last.next_warning = 2 * waited
             log.warning("%s", self._report(waited))
-        if 0 < self.abort_seconds <= waited:
+        has_joined = getattr(self.agreeing_on, "what", "") == "join"
+        if 0 < self.abort_seconds <= waited and (self.aborts_join or not has_joined):
             report = self._report(waited)
             log.error("%s; ending the job after %.0f s (stall abort)", report, waited)
             end_job(1)

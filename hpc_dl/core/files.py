@@ -107,5 +107,5 @@ def anonymous_file(name: str) -> int:
     # Pythons that were built against an old glibc, as many of conda's are, lack memfd_create.
     with suppress(AttributeError, OSError):
         return os.memfd_create(name)
-    with tempfile.TemporaryFile() as file:
+    with tempfile.NamedTemporaryFile(prefix=name) as file:
         return os.dup(file.fileno())

@@ -43,6 +43,8 @@ START_TIMEOUT = "HPC_DL_START_TIMEOUT"
 DEADLINE = "HPC_DL_DEADLINE"
 #: Seconds without progress after which a hung job is ended; set by ``--hang-timeout``.
 HANG_TIMEOUT = "HPC_DL_HANG_TIMEOUT"
+#: Seconds without a step, batch or collective after which a job is ended; ``--step-timeout``.
+STEP_TIMEOUT = "HPC_DL_STEP_TIMEOUT"
 #: ``1`` makes ``import horovod`` give this package's adapters; set by ``--as-horovod``.
 AS_HOROVOD = "HPC_DL_AS_HOROVOD"
 #: The signal that asks a rank to save and continue. A process without a handler ignores it.
@@ -65,6 +67,12 @@ STARTED_BEFORE = "HPC_DL_STARTED_BEFORE"
 LAUNCH_SOCKET = "HPC_DL_LAUNCH_SOCKET"
 #: Set for the processes of a Slurm job that the supervisor runs.
 SUPERVISOR = "HPC_DL_SUPERVISOR"
+#: The ID of that job, if its supervisor accepts ranks that attach themselves.
+SUPERVISED_JOB = "HPC_DL_SUPERVISED_JOB"
+#: The job's outcome file, for a process that may yet become such a rank.
+ATTACH = "HPC_DL_ATTACH"
+#: The PID of the worker that runs this process or an ancestor in such a job.
+WORKER_PROCESS = "HPC_DL_WORKER_PROCESS"
 #: The trackers that receive the reported metrics.
 TRACKERS = "HPC_DL_TRACKERS"
 #: The directory in which the ranks record a start of `hpc-dl rehearse`.

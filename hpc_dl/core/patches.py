@@ -30,14 +30,15 @@ class _TrackedExit(SystemExit):
     the exit, and C's ``on_exit`` runs only after ``MPI_Finalize``, which would hang.
     """
 
-    callback: Callable[[object], None]
+    callback: Callable[[object], None] | None = None
 
     def __del__(self) -> None:
-        if sys._getframe().f_back is None:
+        if sys._getframe().f_back is None and _TrackedExit.callback is not None:
             _TrackedExit.callback(self.code)
 
 
 _runner_catches_exit = False
+_exit_watchers: list[Callable[[object], None]] = []
 
 
 def leave_exit_to_runner() -> None:
@@ -46,20 +47,32 @@ def leave_exit_to_runner() -> None:
     _runner_catches_exit = True
 
 
+def on_uncaught_exit(callback: Callable[[object], None]) -> None:
+    """Call ``callback`` with the argument of the ``sys.exit`` that ends the program."""
+    _TrackedExit.callback = callback
+    _track_exits.install()
+
+
+def watch_exits(callback: Callable[[object], None]) -> None:
+    """Call ``callback`` with the argument of each ``sys.exit``, before the exception is raised."""
+    _exit_watchers.append(callback)
+    _track_exits.install()
+
+
 @patch(
     "sys",
     replaces=["exit"],
     feature="the end of the job after a rank's sys.exit(1)",
     only_if=lambda: not _runner_catches_exit,
 )
-def on_uncaught_exit(module: Any, callback: Callable[[object], None]) -> None:
-    """Call ``callback`` with the argument of the ``sys.exit`` that ends the program."""
-    _TrackedExit.callback = callback
+def _track_exits(module: Any) -> None:
     module.exit = _exit
 
 
 def _exit(status: Any = None, /) -> NoReturn:
     """Raise ``SystemExit``, like the built-in ``sys.exit``."""
+    for watcher in _exit_watchers:
+        watcher(status)
     raise _TrackedExit(status)
 
 

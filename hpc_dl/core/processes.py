@@ -104,10 +104,10 @@ def _listed(path: str) -> list[str]:
         return []
 
 
-def threads_named(pid: int, prefix: str) -> list[str]:
-    """Return the threads of a process whose names start with ``prefix``, as ``PID/task/TID``."""
+def threads_named(pid: int, *prefixes: str) -> list[str]:
+    """Return the threads of a process whose names have one of the prefixes, as ``PID/task/TID``."""
     threads = (f"{pid}/task/{thread}" for thread in _listed(f"{pid}/task"))
-    return [thread for thread in threads if read_proc(f"{thread}/comm").startswith(prefix)]
+    return [thread for thread in threads if read_proc(f"{thread}/comm").startswith(prefixes)]
 
 
 def descendants(pid: int) -> list[int]:

@@ -33,14 +33,24 @@ MARKS = "ranks"
 # In `MARKS`:
 #: The stop requests, which the ranks poll.
 STOP = "stop"
+#: In that file, this takes the place of a signal's number if the supervisor's clock has asked.
+BY_CLOCK = 0
 #: ``hpc-dl cancel`` writes to this file before it asks for a save. Earlier supervisors create none.
 CANCEL = "cancel"
 #: Rank 0's script has no handler for a stop request.
 UNHANDLED = "unhandled"
 #: A program of a shell script has saved on a stop request.
 SAVED = "saved"
+#: A script's own handler has been given the request. It may leave without a word, by `os._exit`.
+ASKED = "asked"
 #: A script has exited on a stop request.
 STOPPED = "stopped"
+#: A rank 0 has attached itself, because no worker runs it.
+ATTACHED = "attached"
+#: The last such rank has not reached the end of its script.
+TRAINING = "training"
+#: Holds the Unix time at which torchrun has last restarted that rank.
+RELAUNCHED = "relaunched"
 #: Rank 0 was started by srun, whose exit code is reliable.
 BY_SRUN = "srun"
 #: Rank 0 cannot tell whether its script has received a signal.

@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from hpc_dl.core import processes
 from hpc_dl.core.processes import Usage
+from hpc_dl.health.instrumentation import HOROVOD_THREAD
 
 #: The least that counts as work within one tick: on the main thread, and on all other threads or
 #: child processes together, which may also be loggers and the like.
@@ -25,9 +26,9 @@ _BUSY_CPU = 0.1
 _LIGHT_CPU = 0.0005
 #: Light and background work count once they have been seen in this many of the last five samples.
 _SUSTAINED = 3
-#: The thread that serves torch's TCPStore. Every NCCL rank polls it once a second, even in a hang,
-#: which would pass for file I/O from about a thousand ranks on.
-_STORE_THREAD = "pt_tcpstore"
+#: The threads whose traffic goes on in a hang, and would pass for file I/O. Every NCCL rank polls
+#: torch's TCPStore once a second, and Horovod negotiates a thousand times a second.
+_COMMUNICATION_THREADS = ("pt_tcpstore", HOROVOD_THREAD)
 
 
 class MainThread(NamedTuple):
@@ -67,12 +68,12 @@ class UsageSample(NamedTuple):
 
 def take_sample(pid: int, probe: MainThread | None) -> UsageSample:
     """Read the usage of a rank and its descendants."""
-    stores = processes.threads_named(pid, _STORE_THREAD)
+    ignored = processes.threads_named(pid, *_COMMUNICATION_THREADS)
     main, _ = processes.usage(f"{pid}/task/{pid}")
     if probe is not None and probe.usage is not None and not main.read:
         main = Usage(*probe.usage)
     process, children = processes.usage(pid)
-    for thread in stores:
+    for thread in ignored:
         process = process.plus(processes.usage(thread)[0], -1)
     for child in processes.descendants(pid):
         own, reaped = processes.usage(child)
@@ -90,6 +91,8 @@ class Activity:
         self._background = deque[bool](maxlen=5)
         self._bursts = deque[bool](maxlen=5)
         """For the last ticks in which the main thread ran, whether it did more than poll."""
+        self.main_has_worked = False
+        """Whether the main thread itself has worked between the last two samples."""
 
     def is_working(self, sample: UsageSample) -> bool:
         """Return whether the rank has worked since its previous sample."""
@@ -97,7 +100,8 @@ class Activity:
         if last is None:
             return False
         self._background.append(_works_in_background(last, sample))
-        return self._works_on_main_thread(last, sample) or _is_sustained(self._background)
+        self.main_has_worked = self._works_on_main_thread(last, sample)
+        return self.main_has_worked or _is_sustained(self._background)
 
     def _works_on_main_thread(self, last: UsageSample, sample: UsageSample) -> bool:
         used, now, before = sample.main.plus(last.main, -1), sample.probe, last.probe

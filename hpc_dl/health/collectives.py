@@ -23,6 +23,8 @@ class PendingCall(NamedTuple):
     """Its name and sequence number, such as ``all_reduce #812``."""
     arguments: str = ""
     """What must be equal on all ranks, such as the number of elements."""
+    gpu_state: str = ""
+    """With NCCL, ``started`` once torch has seen the GPU reach the call, and else ``scheduled``."""
 
 
 def _dumps() -> Iterator[tuple[Any, dict[str, Any]]]:
@@ -100,10 +102,11 @@ def _oldest_pending(
     for batch in batches.values():
         if is_pending(batch[-1]):
             messages = [_describe(entry).name for entry in batch if entry.get("is_p2p")]
+            state = batch[-1].get("state", "") if dump.__name__ == _DUMPS[0] else ""
             if not messages:
-                return _describe(batch[-1])
+                return _describe(batch[-1])._replace(gpu_state=state)
             earlier = [name.partition(" #")[0] for name in messages[:-1]]
-            return PendingCall(", ".join([*earlier[:_MAX_MESSAGES], messages[-1]]))
+            return PendingCall(", ".join([*earlier[:_MAX_MESSAGES], messages[-1]]), "", state)
     return None
 
 

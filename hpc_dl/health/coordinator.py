@@ -1,8 +1,9 @@
 """The coordinator of a job's node monitors: it detects a stall, explains it, and ends a hung job.
 
-Each node reports how long its ranks have been idle. Stacks are collected only during a stall or on
-request. Whatever is unknown counts in the job's favor: a job with an unmonitored rank is never
-ended, because that rank may be working.
+Each node reports how long its ranks have been idle, and how long they have gone without a step.
+Activity postpones the hang timeout, but neither the diagnosis nor the step timeout. Stacks are
+collected only for a diagnosis or on request. Whatever is unknown counts in the job's favor: a job
+with an unmonitored rank is never ended, because that rank may be working.
 """
 
 import math
@@ -21,7 +22,8 @@ from hpc_dl.core.connection import AuthenticatedListener, Channel, encode_json
 from hpc_dl.core.launcher_env import RUN_DIR, scheduled_job
 from hpc_dl.core.resources import raise_open_file_limit
 from hpc_dl.core.text import plural
-from hpc_dl.health.detector import STALL_SECONDS, StallDetector
+from hpc_dl.core.verdict import send_verdict
+from hpc_dl.health.detector import STALL_SECONDS, WAIT_SECONDS, StallDetector, WaitDetector
 from hpc_dl.health.diagnosis import NodeReport, RankActivity, StackGroup, diagnose, format_stacks
 from hpc_dl.health.records import FOLDER, Hang
 from hpc_dl.health.run_files import RunFiles
@@ -31,9 +33,11 @@ from hpc_dl.health.settings import (
     CHOSEN_RUN,
     SECRET,
     TICK,
+    TIMEOUT_SAMPLE,
     chosen_run,
     hang_timeout,
     run_directory,
+    step_timeout,
 )
 
 #: The most status messages per second from all nodes together.
@@ -60,6 +64,13 @@ class _Node:
         self.size = 0
         self.progressed = -1
         """The node's own count of ticks at its last progress."""
+        self.last_step = now
+        """The time of the last step, batch, collective or ``progress()`` on any of its ranks."""
+        self.waits_since = math.inf
+        """Since when one of its ranks has been waiting in a collective."""
+        self.is_stopped: bool | None = None
+        """Whether all of its running ranks are stopped by a signal; None if it has none."""
+        self.has_stepped = False
         self.has_left = False
         self.answer: dict[str, Any] | None = None
 
@@ -68,7 +79,7 @@ class Coordinator:
     """Serves the node monitors of one job on background threads; a context manager.
 
     Args:
-        environ: The ranks' environment, which names the hang timeout and the run directory.
+        environ: The ranks' environment, which names the timeouts and the run directory.
         size: The initial number of ranks.
         hosts: The addresses at which the nodes reach this process.
         secret: The roster's secret, if the ranks already have that.
@@ -78,7 +89,7 @@ class Coordinator:
         clock: The source of monotonic time.
 
     Raises:
-        OptionError: ``HPC_DL_HANG_TIMEOUT`` has an invalid value.
+        OptionError: ``HPC_DL_HANG_TIMEOUT`` or ``HPC_DL_STEP_TIMEOUT`` has an invalid value.
     """
 
     def __init__(
@@ -99,6 +110,8 @@ class Coordinator:
         """The latest values of the node observers, by host and name."""
         self._size, self._evict, self._is_paused = size, evict, is_paused
         self._detector = StallDetector(hang_timeout(environ))
+        self._waits = WaitDetector(step_timeout(environ))
+        self._environ = environ
         job = environ.get("SLURM_JOB_ID")
         self._job = f"{job}.{scheduled_job(environ)[1]}" if job else ""
         self._clock, self._clock_read, self._now = clock, clock(), 0.0
@@ -112,6 +125,8 @@ class Coordinator:
         self._hang: Hang | None = None
         #: The progress after which that hang began.
         self._stalled_at = 0.0
+        #: An expired step timeout is not looked into again before this time.
+        self._postponed = 0.0
         self._is_open = True
         # A byte on this pair wakes the serving thread.
         self._alarm, self._alarmed = socket.socketpair()
@@ -223,6 +238,12 @@ class Coordinator:
         if status := message.get("status"):
             node.ranks, node.size = status["ranks"], status["size"]
             self.reports[node.host] = status["reports"]
+            for seconds in status["reports"].get(TIMEOUT_SAMPLE, {}).values():
+                self._detector.timeout = max(self._detector.timeout, seconds)
+            node.last_step = self._now - status["since_step"]
+            node.waits_since = self._now - status["waited"] if status["waited"] else math.inf
+            node.has_stepped = status["has_stepped"]
+            node.is_stopped = status["is_stopped"]
             if status["progressed"] != node.progressed:
                 node.progressed = status["progressed"]
                 self._detector.record_progress(self._now - status["idle"], status["has_started"])
@@ -246,6 +267,27 @@ class Coordinator:
         """Print a line through the node with the lowest rank."""
         nodes = sorted(self._answering(), key=lambda node: min(node.ranks, default=[math.inf]))
         self._broadcast(nodes[:1], {"say": text})
+
+    def _last_step(self) -> float:
+        """Return when any rank last counted a step, batch or collective; inf before training."""
+        nodes = self._hosts.values()
+        if not any(node.has_stepped for node in nodes):
+            return math.inf
+        return max(node.last_step for node in nodes)
+
+    def _wait_began(self) -> float:
+        """Return since when some rank has been waiting in a collective, or training has paused."""
+        waits = [node.waits_since for node in self._answering()]
+        return min([self._now, self._last_step(), *waits])
+
+    def _mark_busy(self, nodes: Sequence[NodeReport]) -> list[NodeReport]:
+        """Mark the ranks of the last survey that are working, even with a collective under way."""
+        marked = []
+        for node in nodes:
+            busy = (self._hosts[node.host].answer or {}).get("busy", ())
+            ranks = [r._replace(activity="busy") if r.rank in busy else r for r in node.ranks]
+            marked.append(node._replace(ranks=ranks))
+        return marked
 
     def _survey(self) -> tuple[list[NodeReport], int]:
         """Return the reports of all nodes, and the number of ranks that none of them covers."""
@@ -301,10 +343,23 @@ class Coordinator:
             return
         if self._is_paused is not None and self._is_paused():
             detector.restart(self._now)
+            self._waits.restart(self._now)
+        states = {node.is_stopped for node in self._hosts.values()}
+        if True in states and False not in states:  # The job is suspended, but not its monitors.
+            self._waits.restart(self._now)
+        if self._hang is not None:  # It has been diagnosed already.
+            self._waits.excuse(self._now)
+        reported = self._now - (self._interval - TICK)  # The nodes' news may be this old.
         if self._hang is not None and detector.last_progress > self._stalled_at:
             self._withdraw(self._hang)
-        elif detector.is_survey_due(self._now - (self._interval - TICK)) and self._answering():
+        elif not self._answering():
+            return
+        elif detector.is_survey_due(reported):
             self._investigate()
+        elif reported > self._postponed and self._waits.has_expired(self._last_step(), reported):
+            self._enforce_step_timeout()
+        elif self._waits.observe(self._wait_began(), reported):
+            self._report_wait()
 
     def _answer_requests(self) -> None:
         nodes, missing = self._survey()
@@ -312,6 +367,8 @@ class Coordinator:
         headline = f"the job is running; its last progress was {idle:.0f} s ago"
         if idle >= min(self._detector.threshold, STALL_SECONDS):
             headline = diagnose(nodes, idle).message
+        elif (waited := self._now - self._wait_began()) >= WAIT_SECONDS:
+            headline = diagnose(self._mark_busy(nodes), waited).message
         text = format_stacks(headline + _unmonitored(missing), nodes)
         while not self._files.requests.empty():
             self._files.answer(self._files.requests.get(), text)
@@ -332,52 +389,90 @@ class Coordinator:
             detector.restart(self._now)
             self._stalled_at = self._now
             return
-        idle, now, previous = self._now - since, time.time(), self._hang
-        hang = diagnose(nodes, idle)
-        silent = [self._hosts[node.host] for node in nodes if node.is_silent]
-        is_certain = all(self._now - node.heard > _DEAD_SECONDS for node in silent)
+        previous = self._hang
+        hang = self._diagnose(nodes, missing, self._now - since)
+        certain_at = self._certain_at(nodes)
         has_hung = detector.has_hung(self._now) and not missing
         detector.record_survey(self._now)
-        if has_hung and not is_certain:
-            detector.survey_again(max(node.heard for node in silent) + _DEAD_SECONDS)
+        if has_hung and self._now <= certain_at:
+            detector.survey_again(certain_at)
             has_hung = False
-        began = now - idle if previous is None else previous.began
+        stacks = format_stacks(hang.message, nodes)
+        self._hang, self._stalled_at = hang, since
+        if has_hung:
+            self._end(hang, stacks, sum(len(node.ranks) for node in nodes), "hang timeout")
+            return
+        self._files.save(hang, stacks)
+        self._say(hang.message + (self._advice(hang) if previous is None else ""))
+
+    def _certain_at(self, nodes: Sequence[NodeReport]) -> float:
+        """Return the time after which the silent nodes of a survey can be blamed."""
+        heard = [self._hosts[node.host].heard for node in nodes if node.is_silent]
+        return max(heard, default=-math.inf) + _DEAD_SECONDS
+
+    def _diagnose(self, nodes: Sequence[NodeReport], missing: int, seconds: float) -> Hang:
+        """Return the record of a hang, which continues that of the current stall, if any."""
+        hang = diagnose(nodes, seconds)
+        now = time.time()
+        began = now - seconds if self._hang is None else self._hang.began
         stamp = time.strftime("%Y%m%d-%H%M%S", time.localtime(began))
-        hang = hang._replace(
+        return hang._replace(
             message=hang.message + _unmonitored(missing),
             began=began,
             time=now,
             stacks=f"{FOLDER}/stacks-{stamp}.txt" if self._files.run else "",
             job=self._job,
         )
-        stacks = format_stacks(hang.message, nodes)
-        self._hang, self._stalled_at = hang, since
-        if has_hung:
-            self._end(hang, stacks, sum(len(node.ranks) for node in nodes))
+
+    def _report_wait(self) -> None:
+        """Name the ranks that hold up the job. It may well be healthy, so no hang is recorded."""
+        nodes, missing = self._survey()
+        since = self._wait_began()
+        if not self._waits.observe(since, self._now) or not self._is_open:
             return
-        self._files.save(hang, stacks)
-        self._say(hang.message + (self._advice(hang) if previous is None else ""))
+        self._waits.record_report(since, self._now)
+        found = diagnose(self._mark_busy(nodes), self._now - since).message + _unmonitored(missing)
+        self._say(f"{found}. The job continues, since this may be a long validation or save")
+
+    def _enforce_step_timeout(self) -> None:
+        nodes, missing = self._survey()
+        last_step = self._last_step()
+        if not self._waits.has_expired(last_step, self._now) or not self._is_open:
+            return
+        if missing:
+            # Unmonitored ranks may be taking steps. The wait is still reported.
+            self._postponed = self._now + self._waits.timeout
+            return
+        self._postponed = self._certain_at(nodes)
+        if self._now > self._postponed:
+            nodes = self._mark_busy(nodes)
+            hang = self._diagnose(nodes, 0, self._now - last_step)
+            size = sum(len(node.ranks) for node in nodes)
+            self._end(hang, format_stacks(hang.message, nodes), size, "step timeout")
 
     def _advice(self, hang: Hang) -> str:
         run = self._files.run
         parts = [f"all stacks are in {run / hang.stacks}"] if run else []
-        if self._detector.timeout == math.inf:
+        if self._detector.timeout == self._waits.timeout == math.inf:
             # Under plain mpirun or srun, there is no command that would take the option.
             parts.append("HPC_DL_HANG_TIMEOUT=SECONDS or hpc-dl's --hang-timeout ends a hung job")
         return f"\nhpc-dl: {'; '.join(parts)}" if parts else ""
 
-    def _end(self, hang: Hang, stacks: str, size: int) -> None:
+    def _end(self, hang: Hang, stacks: str, size: int, limit: str) -> None:
         evict = self._evict if 0 < len(hang.members) < size else None
         hang = hang._replace(state="ended" if evict is None else "evicted")
         self._hang, self.ended = None, hang if evict is None else None
         self._files.save(hang, stacks).wait(_WRITE_TIMEOUT)
+        if evict is None:
+            send_verdict(self._environ, hang._asdict())
         action = "ending the job" if evict is None else "the job continues without the hung ranks"
-        self._say(f"{hang.message}\nhpc-dl: the hang timeout has expired: {action}")
+        self._say(f"{hang.message}\nhpc-dl: the {limit} has expired: {action}")
         time.sleep(_PRINT_SECONDS)
         if evict is not None:
             evict(hang)
         self._broadcast(self._hosts.values(), {"kill": None if evict is None else hang.members})
         self._detector.restart(self._now + _PRINT_SECONDS)
+        self._waits.restart(self._now + _PRINT_SECONDS)
 
 
 def _unmonitored(ranks: int) -> str:

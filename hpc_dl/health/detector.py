@@ -1,4 +1,8 @@
-"""Learn a job's pace, and decide when it has stalled and when it has hung."""
+"""Learn a job's pace, and decide when it has stalled and when it has hung.
+
+`StallDetector` measures the time without any progress, of which activity is a part. `WaitDetector`
+ignores activity, because an endless retry loop is as active as a validation.
+"""
 
 import math
 from collections import deque
@@ -11,6 +15,10 @@ _FACTOR = 2.0
 _LONGEST_USUAL, _MEMORY = 300.0, 3600.0
 #: Work in the background takes a few samples to show, so shorter timeouts are raised to this.
 MIN_TIMEOUT = 5.0
+#: The shortest wait for a busy rank that is reported, in seconds.
+WAIT_SECONDS = 60.0
+#: A later wait is reported once it is this many times as long as the last reported one.
+_WAIT_FACTOR = 4.0
 
 
 class StallDetector:
@@ -69,3 +77,45 @@ class StallDetector:
     def has_hung(self, now: float) -> bool:
         """Return whether the timeout has expired."""
         return now - self.last_progress >= self.timeout
+
+
+class WaitDetector:
+    """Decides when to report a wait for busy ranks, and when the step timeout has expired.
+
+    Args:
+        timeout: The step timeout in seconds, or 0 for none.
+    """
+
+    def __init__(self, timeout: float) -> None:
+        self.timeout = max(timeout, MIN_TIMEOUT) if timeout else math.inf
+        self._threshold = WAIT_SECONDS
+        self._reported = -math.inf
+        #: The times before which a wait does not count, for reports and for the timeout.
+        self._excused = 0.0
+        self._restarted = 0.0
+
+    def excuse(self, now: float) -> None:
+        """Report a wait only if it goes on for long enough from now."""
+        self._excused = now
+
+    def restart(self, now: float) -> None:
+        """Count the timeout, too, from now on."""
+        self.excuse(now)
+        self._restarted = now
+
+    def observe(self, since: float, now: float) -> bool:
+        """Follow the wait that began at ``since``, and return whether it should be reported."""
+        began = max(since, self._excused)
+        if began <= self._reported:
+            self._threshold = max(self._threshold, _WAIT_FACTOR * (now - began))
+            return False
+        return now - began >= self._threshold
+
+    def record_report(self, since: float, now: float) -> None:
+        """Record that the wait that began at ``since`` has been reported."""
+        self._reported = now
+        self.observe(since, now)
+
+    def has_expired(self, last_step: float, now: float) -> bool:
+        """Return whether the step timeout has expired."""
+        return now - max(last_step, self._restarted) >= self.timeout

@@ -9,7 +9,17 @@ from hpc_dl.core.text import ranges, shortened
 from hpc_dl.health.records import Hang, Kind
 
 Activity = Literal[
-    "waiting", "running", "gil", "stopped", "io", "loader", "stopped loader", "finished", "exited"
+    "waiting",
+    "running",
+    "busy",
+    "gil",
+    "stopped",
+    "io",
+    "loader",
+    "stopped loader",
+    "gpu",
+    "finished",
+    "exited",
 ]
 Role = Literal["main thread", "child process", "other thread"]
 
@@ -21,6 +31,7 @@ _REMARKS = {
     "io": ", blocked in uninterruptible I/O",
     "loader": ", waiting for a data loader worker",
     "stopped loader": ", waiting for a data loader worker that is stopped",
+    "gpu": ", waiting for a GPU that has not reached the collective",
 }
 
 
@@ -36,6 +47,8 @@ class RankActivity(NamedTuple):
     """The collective that it is waiting in, such as ``all_reduce #812``."""
     arguments: str = ""
     host: str = ""
+    gpu_state: str = ""
+    """Whether that collective is ``scheduled`` or ``started``, if it runs on NCCL."""
 
 
 class StackGroup(NamedTuple):
@@ -126,6 +139,9 @@ def _blame_ranks(ranks: Sequence[RankActivity], duration: str) -> Hang:
     if not ranks:
         return Hang(f"no rank has made progress {duration}")
     suspects = [rank for rank in ranks if rank.activity not in ("waiting", "finished", "exited")]
+    if not suspects and any(rank.gpu_state == "started" for rank in ranks):
+        # The host runs ahead of a hung kernel, so that rank has made the same call as the others.
+        suspects = [r._replace(activity="gpu") for r in ranks if r.gpu_state == "scheduled"]
     if not suspects:
         waiting = [rank for rank in ranks if rank.activity == "waiting"]
         if len(waiting) == len(ranks):
@@ -151,7 +167,8 @@ def _blame_ranks(ranks: Sequence[RankActivity], duration: str) -> Hang:
 def _suspicion(group: Sequence[RankActivity]) -> tuple[bool, int, bool]:
     """Return a sort key by which the likeliest cause of a hang comes first."""
     activity = group[0].activity
-    return activity in ("running", "gil"), len(group), activity == "running"
+    is_plain = activity in ("running", "busy")
+    return is_plain or activity == "gil", len(group), is_plain
 
 
 def _messages_match(ranks: Sequence[RankActivity]) -> bool:
@@ -174,9 +191,13 @@ def _compare_collectives(ranks: Sequence[RankActivity], duration: str) -> Hang:
     # Sequence numbers are left out, because they differ between process groups and new ranks.
     groups = _grouped(ranks, lambda r: (r.call.partition(" #")[0], r.arguments, r.place))
     if len(groups) == 1:
+        advice = ""
+        if len(ranks) > 1 and all(rank.gpu_state == "scheduled" for rank in ranks):
+            advice = " (with TORCH_NCCL_ENABLE_TIMING=1, the rank of a hung kernel is named)"
         return Hang(
             f"{_named(ranks, hosts=True)} {_verb(ranks, 'has', 'have')} been in {ranks[0].call}"
             f"{_at(ranks[0])} {duration}; no rank differs, so suspect the network or a device"
+            f"{advice}"
         )
     shows_arguments = len({(rank.call, rank.place) for rank in ranks}) < len(groups)
     parts: list[str] = []
@@ -216,6 +237,8 @@ def _describe(group: Sequence[RankActivity], duration: str) -> str:
         return f"{who} finished the script, and the job has made no progress {duration}"
     if first.activity == "exited":
         return f"{who} exited, and the job has made no progress {duration}"
+    if first.activity == "busy":
+        return f"{who} been busy {duration}" + (f", now at {first.place}" if first.place else "")
     where = f"been at {first.place}" if first.place else "made no progress"
     return f"{who} {where} {duration}{_REMARKS.get(first.activity, '')}"
 

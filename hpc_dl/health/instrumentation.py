@@ -10,6 +10,7 @@ Each hook is installed when the script imports its module. A function that the i
 lacks is not observed, with a warning; docs/reference/versions.md lists the tested versions.
 """
 
+import ctypes
 import gc
 import os
 import signal
@@ -99,6 +100,9 @@ CONFIGURATION = (".yaml", ".yml", ".toml", ".gin", ".ini", ".cfg")
 #: A dataset may have a JSON file for each sample.
 _MAX_CONFIGURATIONS = 100_000
 _MAX_FRAMES = 200
+#: The name that Horovod's threads are given.
+HOROVOD_THREAD = "hpc_dl.horovod"
+_PR_SET_NAME, _PR_GET_NAME = 15, 16
 _SAVES = "the timing of checkpoints and their protection from being overwritten"
 
 
@@ -115,6 +119,13 @@ class Observations:
         self.steps = 0
         self.batches = 0
         """The numbers of optimizer steps and of ``DataLoader`` batches, on all threads."""
+        self.other_steps = 0
+        """Grows with the steps that torch's hook cannot count: Keras', TensorFlow's and compiled
+        ones. A step may be counted twice, or several as one."""
+        self.other_batches = 0
+        """The batches of ``tf.data``, ``evaluate`` and ``predict``, after `watch_graphs`."""
+        self.has_unsampled_step = False
+        """Like ``has_compiled_step``, but cleared by the probe instead of the accountant."""
         self.has_compiled_step = False
         """Set by an optimizer step under ``torch.compile``, which cannot be counted."""
         self.has_uncounted_steps = False
@@ -186,6 +197,19 @@ def watch_files(callback: Callable[[FileEvent], None]) -> None:
     _file_callbacks.append(callback)
 
 
+def watch_loads(callback: Callable[[FileEvent], None]) -> None:
+    """Like `watch_files`, but only sure to report the checkpoints that known functions load.
+
+    It adds no audit hook, and leaves the trainers alone, which may be half imported by now.
+    """
+    for hook in (_hook_serialization, _hook_safe_open):
+        hook.install()
+    for hook, functions in zip(_checkpoint_hooks, _CHECKPOINT_FUNCTIONS.values(), strict=True):
+        if any(known.action == "read" for known in functions):
+            hook.install()
+    _file_callbacks.append(callback)
+
+
 def watch_configurations() -> None:
     """Record the configuration files that this process reads. Call it before the script starts."""
     paths: set[str] = set()
@@ -223,6 +247,17 @@ def watch_keras() -> None:
 def watch_loaders() -> None:
     """Make every ``DataLoader`` count its batches, and report how long training waits for each."""
     _hook_loaders.install()
+
+
+def watch_graphs() -> None:
+    """Count the batches of Keras and ``tf.data``, which only the step timeout needs."""
+    _hook_keras_batches.install()
+    _hook_tf_data.install()
+
+
+def watch_horovod() -> None:
+    """Give Horovod's threads the name `HOROVOD_THREAD`, so that the monitor can ignore them."""
+    _name_horovod_threads.install()
 
 
 @cache
@@ -324,6 +359,58 @@ def _hook_history(module: Any) -> None:
     _wrap(module.History, "on_epoch_begin", begin)  # A resumed fit() may have no epoch left.
 
 
+def _count_step(*_: object, **__: object) -> AbstractContextManager[None]:
+    observed.other_steps += 1
+    return nullcontext()
+
+
+def _count_batch(*_: object, **__: object) -> AbstractContextManager[None]:
+    observed.other_batches += 1
+    return nullcontext()
+
+
+@patch(
+    "keras.src.callbacks.callback_list",
+    "tf_keras.src.callbacks",
+    replaces=[f"CallbackList.on_{mode}_batch_end" for mode in ("train", "test", "predict")],
+    feature="the step timeout for fit(), evaluate() and predict()",
+)
+def _hook_keras_batches(module: Any) -> None:
+    _wrap(module.CallbackList, "on_train_batch_end", _count_step)
+    _wrap(module.CallbackList, "on_test_batch_end", _count_batch)
+    _wrap(module.CallbackList, "on_predict_batch_end", _count_batch)
+
+
+@patch(
+    "tensorflow.python.data.ops.iterator_ops",
+    replaces=["OwnedIterator._next_internal"],
+    feature="the step timeout for loops over tf.data",
+)
+def _hook_tf_data(module: Any) -> None:
+    _wrap(module.OwnedIterator, "_next_internal", _count_batch)
+
+
+@patch(
+    "horovod.common.basics",
+    replaces=["HorovodBasics.init"],
+    feature="the detection of hangs while Horovod communicates over TCP",
+)
+def _name_horovod_threads(module: Any) -> None:
+    prctl = ctypes.CDLL(None).prctl
+
+    @contextmanager
+    def named(*_: object, **__: object) -> Iterator[None]:
+        own = ctypes.create_string_buffer(16)
+        prctl(_PR_GET_NAME, own, 0, 0, 0)
+        prctl(_PR_SET_NAME, HOROVOD_THREAD.encode(), 0, 0, 0)  # New threads inherit the name.
+        try:
+            yield
+        finally:
+            prctl(_PR_SET_NAME, own, 0, 0, 0)
+
+    _wrap(module.HorovodBasics, "init", named)
+
+
 @patch(
     "torch",
     reads=[
@@ -348,6 +435,7 @@ def _hook_torch(torch: Any) -> None:
         if is_compiling():
             # Dynamo replays a constant assignment without a graph break or a guard.
             observed.has_compiled_step = True
+            observed.has_unsampled_step = True
             observed.has_uncounted_steps = True
             return
         key = id(optimizer)

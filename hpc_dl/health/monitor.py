@@ -29,6 +29,8 @@ from hpc_dl.health.settings import ADDRESS, SECRET, TICK, run_directory
 _DETAILS_TIMEOUT = 2.0
 #: Training has started after an optimizer step, or else after this many other counted events.
 _STARTED_EVENTS = 20
+#: A rank is busy if its main thread has worked within this many ticks.
+_BUSY_TICKS = 5
 #: For this long after its script has ended, a busy rank counts as working.
 _EXIT_TICKS = 60
 #: The longest pause between attempts to reach the coordinator, in seconds.
@@ -45,7 +47,15 @@ class Rank:
         self.member = self.rank = -1
         self.takes_part = False
         """False for a spare, a parameter server, and a rank that is not admitted yet."""
+        self.parent = 0
+        """The PID of the worker whose script has started it, as with ``mp.spawn``, or 0."""
         self.steps = self.count = 0
+        self.counted_at = 0
+        """The tick of its last step, batch, collective or call of ``progress()``."""
+        self.worked_at = -_BUSY_TICKS
+        """The last tick in which its main thread has worked."""
+        self.waits = False
+        """Whether its counters stand still while it has a collective under way."""
         self.finished = self.is_gone = False
         """Whether its script has ended without an error, and whether its process has."""
         self.finished_at = 0
@@ -83,7 +93,8 @@ class NodeMonitor:
         self._observers = Observers(NODE_OBSERVERS, self.say)
         self._reports: dict[str, Any] = {}
         self._ticks = self._progressed = 0
-        self._has_started = self._is_surveying = False
+        self._counted_at = 0
+        self._has_started = self._has_stepped = self._is_surveying = False
         self._uplink: socket.socket | None = None
         self._sending = threading.Lock()
         self._status_ticks = 1
@@ -156,7 +167,7 @@ class NodeMonitor:
             return
         link.setblocking(False)
         self.ranks.append(rank)
-        self._progressed = self._ticks
+        self._progressed = self._counted_at = rank.counted_at = self._ticks
         self._selector.register(link, selectors.EVENT_READ, partial(self._receive, rank))
 
     def _accept_last(self) -> bool:
@@ -186,6 +197,8 @@ class NodeMonitor:
             rank.member = message.get("member", rank.member)
             rank.takes_part = message["rank"] is not None
             rank.rank = message["rank"] if rank.takes_part else rank.member
+        if "parent" in message:
+            self._replace_parent(rank, message["parent"])
         if rank.takes_part:
             self._size = message.get("size", self._size)
         for name in ("thread", "steps", "samples", "finished", "details"):
@@ -193,19 +206,41 @@ class NodeMonitor:
                 setattr(rank, name, message[name])
         if "finished" in message:
             rank.finished_at = self._ticks
-            self._record_progress(rank)
+            self._record_count(rank)
         if "count" in message:
             rank.is_asked, before, rank.count = False, rank.count, message["count"]
             self._has_started |= rank.steps > 0 or rank.count >= _STARTED_EVENTS
+            self._has_stepped |= rank.takes_part and message["has_stepped"]
             if rank.count != before:
                 rank.activity = Activity()
-                self._record_progress(rank)
+                self._record_count(rank)
             elif "main" in message:
+                rank.waits = message["waits"]
                 self._check_activity(rank, MainThread(**message["main"]))
+
+    def _replace_parent(self, rank: Rank, parent: int) -> None:
+        """Stop counting a worker while it only waits for the ranks that it has started."""
+        if not any(other.parent == parent for other in self.ranks):  # A new training begins.
+            self.exited = [other for other in self.exited if other.parent != parent]
+        rank.parent = parent
+        self._count_parent(parent, False)
+
+    def _count_parent(self, parent: int, takes_part: bool) -> None:
+        for rank in self.ranks:
+            if rank.pid == parent:
+                rank.takes_part = takes_part
 
     def _check_activity(self, rank: Rank, main: MainThread | None) -> None:
         if rank.takes_part and rank.activity.is_working(take_sample(rank.pid, main)):
             self._record_progress(rank)
+            if rank.activity.main_has_worked:
+                rank.worked_at = self._ticks
+
+    def _record_count(self, rank: Rank) -> None:
+        rank.counted_at = rank.worked_at = self._ticks
+        rank.waits = False
+        if rank.takes_part:
+            self._progressed = self._counted_at = self._ticks
 
     def _record_progress(self, rank: Rank) -> None:
         if rank.takes_part:
@@ -216,6 +251,8 @@ class NodeMonitor:
         rank.link.close()
         self.exited.append(rank)
         self.ranks.remove(rank)
+        if rank.parent and not any(other.parent == rank.parent for other in self.ranks):
+            self._count_parent(rank.parent, True)
         self._observe()
         for file in rank.files:  # The launcher waits until nobody holds a rank's stderr.
             os.close(file)
@@ -266,11 +303,20 @@ class NodeMonitor:
         gone = [rank for rank in exited if rank.is_gone]
         return [rank for rank in (*self.ranks, *gone) if rank.takes_part]
 
+    def _is_busy(self, rank: Rank) -> bool:
+        return not rank.finished and self._ticks - rank.worked_at < _BUSY_TICKS
+
     def _status(self) -> dict[str, Any]:
+        ranks = [rank for rank in list(self.ranks) if rank.takes_part and not rank.finished]
+        waits = [self._ticks - r.counted_at for r in ranks if r.waits and not self._is_busy(r)]
         return {
             "progressed": self._progressed,
             "idle": (self._ticks - self._progressed) * TICK,
             "has_started": self._has_started,
+            "has_stepped": self._has_stepped,
+            "since_step": (self._ticks - self._counted_at) * TICK,
+            "waited": max(waits, default=0) * TICK,
+            "is_stopped": all(processes.is_stopped(rank.pid) for rank in ranks) if ranks else None,
             "size": self._size,
             "ranks": [(rank.rank, rank.member) for rank in self._counted_ranks()],
             "reports": self._reports,
@@ -355,6 +401,7 @@ class NodeMonitor:
 
         counted = self._counted_ranks()
         ranks = [rank for rank in counted if rank in self.ranks]
+        busy = [rank.rank for rank in ranks if self._is_busy(rank)]
         for rank in ranks:
             rank.details = None
             self._ask(rank, b"d")
@@ -380,6 +427,7 @@ class NodeMonitor:
         return {
             "ranks": reports,
             "stacks": stacks,
+            "busy": busy,
             "fallback": fallback,
             "unreachable": links.unreachable_peers(rank.pid for rank in ranks),
             "ports_down": sorted(self._ports - links.active_ports()),

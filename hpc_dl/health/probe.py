@@ -59,9 +59,10 @@ _events = 0
 def progress() -> None:
     """Tell the hang detection that this rank is making progress.
 
-    Steps, batches, collectives, computation and file I/O count automatically. Call this in a loop
-    that legitimately waits for something else, such as an external service. It costs nothing if the
-    job is not monitored.
+    Steps, batches and collectives count automatically, and for ``--hang-timeout`` so do computation
+    and file I/O. Call this in a loop that legitimately waits for something else, such as an
+    external service, or whose work may outlast ``--step-timeout``. It costs nothing if the job is
+    not monitored.
     """
     global _events
     _events += 1
@@ -160,12 +161,20 @@ class Probe:
 
     def _sample(self) -> dict[str, Any]:
         self._ticks += 1
-        count = observed.steps + observed.batches + _events + collectives.count()
+        if observed.has_unsampled_step:
+            observed.has_unsampled_step = False
+            observed.other_steps += 1
+        steps = observed.steps + observed.other_steps
+        count = steps + observed.batches + observed.other_batches + _events + collectives.count()
         message: dict[str, Any] = {"steps": observed.steps, **_membership()}
+        message["has_stepped"] = steps > 0
         if self._ticks % 2:
             message["samples"] = _take_samples()
         if count == self._count:  # The stack matters only while the counters stand still.
-            message["main"] = self._sample_main_thread()
+            message["main"] = main = self._sample_main_thread()
+            # DDP waits for Gloo inside `backward`, where only the flight recorder shows it.
+            waits = main["waiting"] or main["in_flight"] or collectives.is_in_flight(False)
+            message["waits"] = waits
         else:
             self._was_waiting = False
         self._count = count

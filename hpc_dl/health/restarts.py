@@ -12,8 +12,8 @@ class Restart(NamedTuple):
 
     Args:
         time: The Unix time at which it was handled.
-        cause: ``hang``, ``device error``, ``out of memory``, ``node failure``, ``error`` or
-            ``stop``.
+        cause: ``hang``, ``device error``, ``out of memory``, ``node failure``,
+            ``launch failure``, ``error`` or ``stop``.
         action: ``restart``, ``requeue``, ``evict`` or ``end``.
         message: One line that gives the cause and the action.
         node: The node on which the failure began, if it is known.

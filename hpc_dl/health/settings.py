@@ -9,7 +9,7 @@ from datetime import timedelta
 from pathlib import Path
 
 from hpc_dl.core.launcher_env import HANG_TIMEOUT as HANG_TIMEOUT
-from hpc_dl.core.launcher_env import NEW_RUN_DIR, RUN_DIR
+from hpc_dl.core.launcher_env import NEW_RUN_DIR, RUN_DIR, STEP_TIMEOUT
 from hpc_dl.errors import OptionError
 
 #: 0 turns the monitor off.
@@ -21,6 +21,12 @@ ADDRESS, SECRET = "HPC_DL_MONITOR_ADDRESS", "HPC_DL_MONITOR_SECRET"
 CHOSEN_RUN = "HPC_DL_CHOSEN_RUN_FILE"
 #: The name under which the ranks report that directory.
 RUN_SAMPLE = "the run directory"
+#: The name under which they report a ``timeout=`` of their own that exceeds the hang timeout.
+TIMEOUT_SAMPLE = "the timeout of collectives"
+#: The hang timeout of ``supervise`` and of the site profiles, in seconds.
+DEFAULT_HANG_TIMEOUT = 1800
+#: The PID of a worker and the socket of its monitor, for the ranks that its script starts.
+PARENT = "HPC_DL_MONITOR_PARENT"
 #: The name of the monitor's process.
 MONITOR_TITLE = b"hpc-dl monitor"
 
@@ -38,13 +44,34 @@ def hang_timeout(environ: Mapping[str, str]) -> float:
     Raises:
         OptionError: ``HPC_DL_HANG_TIMEOUT`` has an invalid value.
     """
-    text = environ.get(HANG_TIMEOUT) or "0"
+    return _seconds(HANG_TIMEOUT, environ)
+
+
+def step_timeout(environ: Mapping[str, str]) -> float:
+    """Return the seconds without a step, batch or collective after which a job is ended, or 0.
+
+    Raises:
+        OptionError: ``HPC_DL_STEP_TIMEOUT`` has an invalid value.
+    """
+    return _seconds(STEP_TIMEOUT, environ)
+
+
+def check_timeout(option: str, seconds: float) -> None:
+    """Raise ``OptionError`` unless ``seconds`` is valid for ``--hang-timeout`` or the like."""
+    if not 0 <= seconds < math.inf:
+        raise OptionError(
+            f"{option} {seconds:g}: expected a number of seconds, or 0 to let a hung job run"
+        )
+
+
+def _seconds(variable: str, environ: Mapping[str, str]) -> float:
+    text = environ.get(variable) or "0"
     try:
         seconds = float(text)
     except ValueError:
         seconds = math.nan
     if not 0 <= seconds < math.inf:
-        raise OptionError(f"{HANG_TIMEOUT}={text!r}; give seconds, or 0 to never end a hung job")
+        raise OptionError(f"{variable}={text!r}; give seconds, or 0 to never end a hung job")
     return seconds
 
 

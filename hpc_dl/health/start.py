@@ -9,25 +9,33 @@ import json
 import os
 import signal
 import socket
+import subprocess
 import sys
 import time
 import zlib
-from collections.abc import Mapping, MutableMapping
+from collections.abc import Callable, Mapping, MutableMapping
 from contextlib import suppress
+from dataclasses import astuple
+from datetime import timedelta
+from pathlib import Path
 from typing import NoReturn
 
 from hpc_dl.core import processes
 from hpc_dl.core.files import anonymous_file
 from hpc_dl.core.framework_variables import LAUNCH_PORT
-from hpc_dl.core.launcher_env import LAUNCH_SOCKET, ROSTER, RankPlacement, node_name
-from hpc_dl.health import independent_ranks, instrumentation, probe
+from hpc_dl.core.launcher_env import ATTACH, LAUNCH_SOCKET, ROSTER, RankPlacement, node_name
+from hpc_dl.core.verdict import VERDICT_SOCKET
+from hpc_dl.health import accounting, independent_ranks, instrumentation, probe, settings
 from hpc_dl.health.settings import (
     ADDRESS,
     DUMP_SIGNAL,
     ENABLED,
     MONITOR_TITLE,
+    PARENT,
     SECRET,
+    TIMEOUT_SAMPLE,
     collective_timeout,
+    hang_timeout,
 )
 
 _PR_SET_NAME, _PR_SET_PTRACER = 15, 0x59616D61
@@ -38,6 +46,16 @@ _JOB_VARIABLES = (
 )
 #: Attempts to reach a monitor that another rank is starting, and the seconds between them.
 _ATTEMPTS, _PAUSE = 400, 0.005
+#: Seconds for a new interpreter to start a monitor, from a busy file system.
+_SPAWN_TIMEOUT = 60.0
+#: Its program. The script may have found this package through a path of its own.
+_SPAWNED = (
+    "import sys; sys.path.append(sys.argv[1]); "
+    "from hpc_dl.health.start import fork_for_rank; fork_for_rank(*sys.argv[2:])"
+)
+
+#: Starts a monitor, given its listener, the rank's placement, its environment and the job's key.
+_Starter = Callable[[socket.socket, RankPlacement, Mapping[str, str], str], None]
 
 
 def start_monitoring(place: RankPlacement, environ: MutableMapping[str, str]) -> None:
@@ -46,27 +64,78 @@ def start_monitoring(place: RankPlacement, environ: MutableMapping[str, str]) ->
     A failure only prints a warning.
 
     Raises:
-        OptionError: ``HPC_DL_HANG_TIMEOUT`` has an invalid value.
+        OptionError: ``HPC_DL_HANG_TIMEOUT`` or ``HPC_DL_STEP_TIMEOUT`` has an invalid value.
     """
     timeout, inherited = collective_timeout(environ), dict(environ)
-    for name in (ADDRESS, SECRET):  # A job that this rank starts has a coordinator of its own.
+    has_step_timeout = settings.step_timeout(environ) > 0
+    # A job that this rank starts has a coordinator and a launcher of its own.
+    for name in (ADDRESS, SECRET, VERDICT_SOCKET):
         environ.pop(name, None)
     if environ.get(ENABLED) == "0":
         return
     try:
-        link, monitor = _connect(place, inherited)
+        link, monitor = _connect(place, inherited, _fork_monitor, _ATTEMPTS)
+        if ATTACH in environ:
+            environ[PARENT] = f"{os.getpid()} {link.getpeername()[1:].decode()}"
         _introduce(link, monitor, place)
         probe.Probe(link, monitor)
         instrumentation.watch_steps()
         instrumentation.watch_loaders()
+        instrumentation.watch_horovod()
+        if has_step_timeout:
+            instrumentation.watch_graphs()
         instrumentation.prepare_collectives(timeout)
         independent_ranks.check.start(place.rank, place.size or 1)
     except Exception as error:
-        print(
-            f"hpc-dl: the health monitor cannot start on {place.node} ({error}); the job "
-            "continues without hang detection",
-            file=sys.stderr,
-        )
+        _warn(place, error)
+
+
+def attach_to_monitor(place: RankPlacement, environ: Mapping[str, str]) -> None:
+    """Put a rank under hang detection in the middle of its script. A failure only prints a warning.
+
+    torch's timeouts stay as they are, because the script has been written and run with them.
+    """
+    if environ.get(ENABLED) == "0":
+        return
+    parent, _, name = environ.get(PARENT, "").partition(" ")
+    inherited = dict(environ)
+    if "MASTER_PORT" in environ:  # These may differ between the agents of one torchrun job.
+        for variable in ("PMIX_NAMESPACE", "TORCHELASTIC_RESTART_COUNT"):
+            inherited.pop(variable, None)
+    try:
+        found = _try_to_connect(f"\0{name}") if name else None
+        attempts = int(_SPAWN_TIMEOUT / _PAUSE)
+        link, monitor = found or _connect(place, inherited, _spawn_monitor, attempts)
+        _introduce(link, monitor, place, parent=int(parent) if found else 0)
+        probe.Probe(link, monitor)
+        instrumentation.watch_steps()
+        instrumentation.watch_loaders()
+        instrumentation.watch_horovod()
+        if settings.step_timeout(environ):
+            instrumentation.watch_graphs()
+        instrumentation.prepare_collectives(None)
+    except Exception as error:
+        _warn(place, error)
+    if not parent:  # Otherwise, the worker keeps the ledger.
+        accounting.start(place)
+
+
+def respect_timeout(timeout: timedelta) -> None:
+    """Raise the default hang timeout to that of a process group, which may wait for so long."""
+    default = settings.DEFAULT_HANG_TIMEOUT
+    # The fork of a worker inherits torch's lifted default, which the script has not chosen.
+    if hang_timeout(os.environ) == default and timeout != collective_timeout(os.environ):
+        longest = probe.samplers.get(TIMEOUT_SAMPLE, lambda: default)()
+        if timeout.total_seconds() > longest:
+            probe.samplers[TIMEOUT_SAMPLE] = timeout.total_seconds
+
+
+def _warn(place: RankPlacement, error: Exception) -> None:
+    print(
+        f"hpc-dl: the health monitor cannot start on {place.node} ({error}); the job continues "
+        "without hang detection",
+        file=sys.stderr,
+    )
 
 
 def _host(place: RankPlacement, environ: Mapping[str, str]) -> str:
@@ -81,17 +150,26 @@ def _job_key(environ: Mapping[str, str]) -> str:
     return f"{zlib.crc32(repr([environ.get(name) for name in names]).encode()):08x}"
 
 
-def _connect(place: RankPlacement, environ: Mapping[str, str]) -> tuple[socket.socket, int]:
-    """Return a connection to the node's monitor, and its PID."""
+def _try_to_connect(name: str) -> tuple[socket.socket, int] | None:
+    """Return a connection to a monitor and its PID, or None if nobody listens."""
+    link = socket.socket(socket.AF_UNIX)
+    link.settimeout(1.0)
+    if link.connect_ex(name) == 0:
+        return link, processes.peer_of(link)
+    link.close()
+    return None
+
+
+def _connect(
+    place: RankPlacement, environ: Mapping[str, str], start: _Starter, attempts: int
+) -> tuple[socket.socket, int]:
+    """Return a connection to the node's monitor and its PID. Start the monitor if there is none."""
     key = _job_key(environ) if place.size != 1 or ROSTER in environ else f"p{os.getpid()}"
     # An abstract socket leaves no file behind, and only one process can bind it.
     name = f"\0hpc-dl-monitor-{os.geteuid()}-{key}-{_host(place, environ)}"[:100]
-    for _ in range(_ATTEMPTS):
-        link = socket.socket(socket.AF_UNIX)
-        link.settimeout(1.0)
-        if link.connect_ex(name) == 0:
-            return link, processes.peer_of(link)
-        link.close()
+    for _ in range(attempts):
+        if found := _try_to_connect(name):
+            return found
         with socket.socket(socket.AF_UNIX) as listener:
             try:
                 listener.bind(name)
@@ -99,9 +177,36 @@ def _connect(place: RankPlacement, environ: Mapping[str, str]) -> tuple[socket.s
                 if error.errno != errno.EADDRINUSE:
                     raise
             else:
-                _fork_monitor(listener, place, environ, key)
+                start(listener, place, environ, key)
         time.sleep(_PAUSE)
     raise TimeoutError("it does not accept connections")
+
+
+def _spawn_monitor(
+    listener: socket.socket, place: RankPlacement, environ: Mapping[str, str], key: str
+) -> None:
+    """Fork the monitor from a new interpreter.
+
+    A fork of this process would inherit its locks, its memory and its state of CUDA and MPI.
+    """
+    root = Path(__file__).parents[2]
+    arguments = [str(root), str(listener.fileno()), json.dumps(astuple(place)), key]
+    done = subprocess.run(
+        [sys.executable, "-P", "-c", _SPAWNED, *arguments],
+        env=environ,
+        stdin=subprocess.DEVNULL,
+        pass_fds=[listener.fileno()],
+        timeout=_SPAWN_TIMEOUT,
+        check=False,
+    )
+    if done.returncode:
+        raise ChildProcessError(f"{sys.executable} has exited with code {done.returncode}")
+
+
+def fork_for_rank(descriptor: str, place: str, key: str) -> None:
+    """Fork the monitor in the interpreter that `_spawn_monitor` has started."""
+    listener = socket.socket(fileno=int(descriptor))
+    _fork_monitor(listener, RankPlacement(*json.loads(place)), dict(os.environ), key)
 
 
 def _fork_monitor(
@@ -160,8 +265,11 @@ def _retitle(environ: Mapping[str, str]) -> None:
             ctypes.memmove(begin, text.ljust(end - begin, b"\0"), end - begin)
 
 
-def _introduce(link: socket.socket, monitor: int, place: RankPlacement) -> None:
-    """Let the monitor read this rank's stacks and write to its stderr."""
+def _introduce(link: socket.socket, monitor: int, place: RankPlacement, parent: int = 0) -> None:
+    """Let the monitor read this rank's stacks and write to its stderr.
+
+    ``parent`` is the PID of a worker that the monitor has taken for a rank so far.
+    """
     prctl = ctypes.CDLL(None).prctl
 
     def allow_ptrace() -> None:
@@ -176,4 +284,6 @@ def _introduce(link: socket.socket, monitor: int, place: RankPlacement) -> None:
     # Parameter servers and new members of an elastic job have no rank yet.
     has_rank = place.size is None or place.rank < place.size
     hello = {"member": place.rank, "rank": place.rank if has_rank else None}
+    if parent:
+        hello |= {"parent": parent, "size": place.size or 1}
     socket.send_fds(link, [json.dumps(hello).encode() + b"\n"], [2, dump], socket.MSG_NOSIGNAL)

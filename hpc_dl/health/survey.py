@@ -91,7 +91,8 @@ def _report(
     subject: Subject, own: Threads, children: list[Threads], stopped_child: bool
 ) -> RankActivity:
     main, state = own[0] if own else [], processes.state(subject.pid)
-    call, arguments = (subject.details or {}).get("call") or (frames.communication_call(main), "")
+    pending = (subject.details or {}).get("call") or (frames.communication_call(main), "", "")
+    call, arguments, gpu_state = pending
     if not call and frames.has_backend_call(frame.file for stack in own for frame in stack):
         call = "a collective"
     activity: Activity = "running"
@@ -111,4 +112,5 @@ def _report(
         activity = "gil"
     frame = None if subject.finished else frames.user_frame(main)
     place = frame.place if frame else ""
-    return RankActivity(subject.rank, subject.member, activity, place, call, arguments)
+    report = RankActivity(subject.rank, subject.member, activity, place, call, arguments)
+    return report._replace(gpu_state=gpu_state)

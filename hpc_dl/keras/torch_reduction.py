@@ -17,6 +17,7 @@ from hpc_dl.compress import Policy
 from hpc_dl.core.arrays import Parameter, host_view, is_host_device
 from hpc_dl.core.step_clock import clock
 from hpc_dl.errors import MismatchError, UnsupportedError
+from hpc_dl.health.instrumentation import observed
 from hpc_dl.keras.device_rows import DeviceRows, DeviceRowStep, take_rows
 from hpc_dl.sync import Traffic
 from hpc_dl.sync.chunks import ChunkedReduction, Chunks, Steps, backward_chunks
@@ -132,6 +133,7 @@ class KerasTorchReduction:
             results = self._confirm(hooks, gradients)
         else:
             results = self._reduce_now(gradients)
+        observed.other_steps += 1
         if guard.due():
             guard.compare((g.name, host_view(_tensor(g.source).detach().cpu())) for g in gradients)
         return [results.get(g.name) for g in gradients]

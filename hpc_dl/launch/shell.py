@@ -10,6 +10,7 @@ import re
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -17,16 +18,27 @@ from shlex import quote
 from types import FrameType
 
 from hpc_dl.core import run_files
+from hpc_dl.core.launcher_env import ATTACH
 from hpc_dl.core.stopping import stop_requests
 from hpc_dl.core.stopping.stop_requests import SHELL_IGNORES, SHELL_MARKS, STOP_FILE, defer_signal
 from hpc_dl.health.threads import start_hidden
+from hpc_dl.launch.processes import process_environments
 from hpc_dl.launch.rank import outcome
-from hpc_dl.launch.slurm.stop_relay import relay
+from hpc_dl.launch.slurm.stop_relay import is_attached_rank, relay
+from hpc_dl.launch.slurm.wrapper_scripts import outlive_sigterm
 from hpc_dl.launch.snapshot import activation
 
 #: Programs inherit the ignored SIGUSR1, so that it reaches only those with a handler. With a trap
 #: for SIGTERM, bash waits for a program that is still saving. The script may replace both.
 _TRAPS = "trap '' USR1; trap 'exit 143' TERM; "
+#: Seconds after which the log says that no rank has attached itself.
+_ATTACH_SECONDS = 600
+_NO_RANKS = (
+    "hpc-dl: no process of this job has attached itself as a rank, so hangs, most device errors "
+    "and a script that starts over go unnoticed, and only a program that handles SIGUSR1 is asked "
+    "to save. A rank attaches itself when it calls hvd.init() or init_process_group(), if its "
+    "environment or container has this release of hpc_dl, the job's variables and the run directory"
+)
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -42,21 +54,33 @@ def main(arguments: Sequence[str]) -> int:
         # copy would send their outputs into the snapshot.
         text = f'HPC_DL_SOURCE=("$0"); eval "$(sed s/BASH_SOURCE/HPC_DL_SOURCE/g {quote(copy)})"'
     child: subprocess.Popen[bytes] | None = None
-    is_stopping = is_delivered = is_early = False
+    is_stopping = is_delivered = is_early = is_terminated = False
     marks = Path(os.environ[STOP_FILE]).parent if STOP_FILE in os.environ else None
     if marks is not None:
         os.environ[SHELL_MARKS] = str(marks)
     # Slurm signals all processes of its tasks. A second signal would run their handlers twice.
     is_task = "SLURM_STEP_ID" in os.environ and os.environ.get("SLURM_TASK_PID") == str(os.getpid())
     own_group = forwards and not is_task  # A launcher may signal the group of this process.
+    if path is not None:
+        outcome.invite_ranks(path, os.environ)
+        if forwards and not is_task:
+            outlive_sigterm(path.parent, os.environ)
 
     def note(number: int, frame: FrameType | None) -> None:
-        nonlocal is_stopping, is_delivered, is_early
-        is_stopping = True
+        nonlocal is_stopping, is_delivered, is_early, is_terminated
+        is_terminated |= number == signal.SIGTERM
         is_early |= number == signal.SIGUSR1 and child is None
         is_for_this_process = bool(stop_requests.delivered) or not is_task
-        if number == signal.SIGUSR1 and child is not None and is_for_this_process:
-            is_delivered |= relay(child.pid, is_ending=signal.SIGTERM in stop_requests.delivered)
+        if number != signal.SIGUSR1 or child is None or not is_for_this_process:
+            is_stopping = True
+            return
+        by_clock = stop_requests.delivered == {run_files.BY_CLOCK}
+        has_ranks = _has_ranks(marks)
+        if relay(child.pid, signal.SIGTERM in stop_requests.delivered, by_clock, has_ranks):
+            is_delivered = True
+            _mark(marks, run_files.ASKED)
+        # Attached ranks say themselves whether they have stopped or finished.
+        is_stopping |= is_delivered or not (by_clock or has_ranks)
 
     signal.signal(signal.SIGTERM, note)
     if forwards:
@@ -76,16 +100,46 @@ def main(arguments: Sequence[str]) -> int:
         note(signal.SIGUSR1, None)
     if forwards and path is not None and marks is not None:
         start_hidden(outcome.watch_requests(path, os.environ).deliver)
+    if forwards and is_first and ATTACH in os.environ:
+        with suppress(subprocess.TimeoutExpired):
+            child.wait(_ATTACH_SECONDS)
+        if not _has_ranks(marks):
+            print(_NO_RANKS, file=sys.stderr, flush=True)
     code = child.wait()
     code = code if code >= 0 else 128 - code
-    if is_delivered and marks is not None:  # torchrun turns any exit code of its ranks into 1.
-        with suppress(OSError):
-            (marks / run_files.STOPPED).touch()
+    if is_terminated:
+        _wait_for_ranks()
+    if is_delivered:  # torchrun turns any exit code of its ranks into 1.
+        _mark(marks, run_files.STOPPED)
+    if not is_stopping:  # The worker must not take the request for one that has stopped the script.
+        stop_requests.intercepted.add(signal.SIGUSR1)
     if code:
         outcome.record_failure(code, path)
     elif is_first:
         outcome.write("stopped" if is_stopping else "finished", path)
     return code
+
+
+def _has_ranks(marks: Path | None) -> bool:
+    """Return whether ranks have attached themselves. Unlike stat, a listing revalidates NFS."""
+    try:
+        return marks is not None and run_files.ATTACHED in os.listdir(marks)
+    except OSError:
+        return False
+
+
+def _mark(marks: Path | None, name: str) -> None:
+    if marks is not None:
+        with suppress(OSError):
+            (marks / name).touch()
+
+
+def _wait_for_ranks() -> None:
+    """Wait for ranks whose wrapper SIGTERM has killed. Slurm kills them once this process exits."""
+    job = os.environ.get(ATTACH)
+    ranks = [pid for pid, found in process_environments() if job and found.get(ATTACH) == job]
+    while ranks := list(filter(is_attached_rank, ranks)):
+        time.sleep(0.2)
 
 
 def _shell_options(script: str) -> list[str]:

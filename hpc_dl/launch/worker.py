@@ -30,10 +30,12 @@ from hpc_dl.core.framework_variables import (
     is_too_large_for_tf_config,
 )
 from hpc_dl.core.launcher_env import (
+    ATTACH,
     ELASTIC,
     EXPECTED_SIZE,
     ROSTER,
     SUPERVISOR,
+    WORKER_PROCESS,
     RankPlacement,
     assign_rank,
     find_place,
@@ -61,6 +63,8 @@ from hpc_dl.launch.protocol import ExitReport, ExitWithMessage, Handshake, Strea
 from hpc_dl.launch.rank import as_horovod, keeper, lightning, outcome, resume_guard, script
 from hpc_dl.launch.rank.script import exit_code
 
+#: The module that runs a submitted shell script.
+_SHELL = "hpc_dl.launch.shell"
 #: For each GPU driver's device file, the cache variables and their subdirectories. Unlike
 #: ``TRITON_CACHE_DIR``, ``TRITON_HOME`` only moves the default, so Inductor's choice still wins.
 KERNEL_CACHES = {
@@ -90,6 +94,9 @@ def main(arguments: Sequence[str]) -> None:
     earlier_kills = oom_kills()
     batch = outcome.take_path(os.environ)
     record = None if batch is None else outcome.RankRecord(batch, os.environ)
+    os.environ.pop(ATTACH, None)  # Whoever has started this worker looks after its script.
+    if batch is not None and ROSTER not in os.environ and outcome.invite_ranks(batch, os.environ):
+        os.environ[WORKER_PROCESS] = str(process)
     speaks_for_job = False
     assign_rank(os.environ)
     keeper_link = os.environ.pop(keeper.VARIABLE, None)
@@ -100,7 +107,7 @@ def main(arguments: Sequence[str]) -> None:
         control = _connect_to_launcher(place.rank, os.environ, keeper_link)
         launcher_stderr = None if control is None else _identify_stderr()
         expected = int(os.environ.get(EXPECTED_SIZE, 0))
-        _prepare(place, expected)
+        _prepare(place, expected, is_shell=list(arguments[:2]) == ["-m", _SHELL])
         if keeper_link is None and protocol.REMOTE in os.environ:
             from hpc_dl.core.stopping.children import protect_children
 
@@ -128,7 +135,7 @@ def main(arguments: Sequence[str]) -> None:
 
             error = original_error(error)
         as_horovod.explain_import_error(error)
-        report = _describe_error(error)
+        report = describe_error(error)
 
     if os.getpid() != process:  # The exit of a child that the script forked is not the rank's.
         shutdown.skip_mpi_finalize(report.code)
@@ -155,7 +162,7 @@ def main(arguments: Sequence[str]) -> None:
         raise SystemExit(os.EX_TEMPFAIL)
 
 
-def _prepare(place: RankPlacement, expected: int) -> None:
+def _prepare(place: RankPlacement, expected: int, is_shell: bool = False) -> None:
     """Set up this process as one of ``expected`` ranks, which is 0 if the number is unknown."""
     # Use a duplicate of stderr, because programs such as pytest redirect theirs.
     faulthandler.register(signal.SIGQUIT, file=os.dup(2), all_threads=True)
@@ -183,8 +190,9 @@ def _prepare(place: RankPlacement, expected: int) -> None:
         from hpc_dl.launch.snapshot import activation
 
         activation.activate(reports=place.rank == 0)
-    start_monitoring(place, os.environ)  # It forks, so it precedes all threads.
-    accounting.start(place)
+    if not is_shell:  # The ranks that a shell script starts attach themselves.
+        start_monitoring(place, os.environ)  # It forks, so it precedes all threads.
+        accounting.start(place)
     if "HPC_DL_TASK" in os.environ:
         from hpc_dl.health import sweep_guard
 
@@ -285,7 +293,7 @@ def _run_script(arguments: Sequence[str]) -> ExitReport:
     except Interrupted as stop:
         return ExitReport(0, stop.message, resumable=True)
     except SystemExit as stop:
-        return _describe_exit(stop)
+        return describe_exit(stop.code, stop.__context__)
     keep_models(getattr(sys.modules.get("__main__"), "__dict__", {}))
     return ExitReport(0)
 
@@ -412,7 +420,8 @@ def _wrong_size(size: int, expected: int) -> Exception:
     )
 
 
-def _describe_error(error: BaseException) -> ExitReport:
+def describe_error(error: BaseException) -> ExitReport:
+    """Describe the exception that has ended a script."""
     if isinstance(error, KeyboardInterrupt):
         return ExitReport(128 + signal.SIGINT, summarize(error))
     text = script.format_traceback(error)
@@ -426,19 +435,23 @@ def _describe_error(error: BaseException) -> ExitReport:
     return ExitReport(1, summary, text[-protocol.TRACEBACK_LIMIT :])
 
 
-def _describe_exit(stop: SystemExit) -> ExitReport:
+def describe_exit(status: object, handled: BaseException | None) -> ExitReport:
     """Describe a call of ``sys.exit``, with the device error that has led to it, if there is one.
 
     Hydra and many scripts catch every exception, print it and exit. That must not prevent a
     restart. Other exceptions are left out, because a usage error should get no traceback.
+
+    Args:
+        status: The argument of the call.
+        handled: The exception that the script was handling.
     """
-    code, message = exit_code(stop.code)
-    if code not in (0, os.EX_TEMPFAIL) and isinstance(stop.__context__, Exception):
+    code, message = exit_code(status)
+    if code not in (0, os.EX_TEMPFAIL) and isinstance(handled, Exception):
         # The cause of the failure may also prevent an import.
         with contextlib.suppress(ImportError, MemoryError, OSError):
             from hpc_dl.launch.restarts.diagnosis import explain_failure
 
-            caught = _describe_error(stop.__context__)
+            caught = describe_error(handled)
             if explain_failure(caught.traceback, log="", oom_kill="") is not None:
                 return ExitReport(code, message or caught.summary, caught.traceback)
     return ExitReport(code, message)

@@ -19,6 +19,7 @@ from hpc_dl.comm.protocol import Array
 from hpc_dl.compress import Policy
 from hpc_dl.compress.rows import row_format, sum_rows
 from hpc_dl.core.arrays import Parameter
+from hpc_dl.health.instrumentation import observed
 from hpc_dl.sync import Traffic
 from hpc_dl.sync.chunks import ChunkedReduction, Chunks, Steps, backward_chunks
 from hpc_dl.sync.options import (
@@ -313,7 +314,7 @@ class TensorFlowReduction:
             if rows is None:
                 pairs = zip(reduced, parameters, strict=True)
                 reduced = [place.astype(p.dtype).reshape(p.shape) for place, p in pairs]
-            return [*reduced, np.asarray(guard.due())]
+            return [*reduced, _count_step(guard)]
 
         def at_once(*arrays: Array) -> list[Array]:
             return outputs(begin().reduce(arrays))
@@ -343,7 +344,7 @@ class TensorFlowReduction:
         if on_device is not None:
             values = [g.value for g in sent]
             combined = on_device.reduce_by_chunks(add, finish, values, parameters, chunks)
-            return [*combined, *host.call(lambda: [np.asarray(guard.due())], [], [tf.bool], [[]])]
+            return [*combined, *host.call(lambda: [_count_step(guard)], [], [tf.bool], [[]])]
         tensors = [[sent[number].value for number in chunk] for chunk in chunks]
         return host.call_by_chunks(add, finish, tensors, types, results, one_by_one=frees)
 
@@ -366,12 +367,18 @@ class TensorFlowReduction:
             self._steps += 1
             self._bytes_dense += allreduce_bytes(own_bytes, self.group.comm.size)
             self._bytes += allreduce_bytes(nbytes, self.group.comm.size)
-            return [np.asarray(guard.due())]
+            return [_count_step(guard)]
 
         # Wait for the gradient that backward computes first: until then, the graph may still find
         # that its dataset is exhausted.
         due = host.call(begin, horovod_ops.first_elements(values[-1:]), [tf.bool], [[]])[0]
         return [*reduce(values, due), due]
+
+
+def _count_step(guard: DeferredReplicaGuard) -> Array:
+    """Count a step while its graph runs, and return whether a replica check is due."""
+    observed.other_steps += 1
+    return np.asarray(guard.due())
 
 
 def _reduce_as(

@@ -3,16 +3,23 @@
 import os
 import sys
 from collections.abc import Sequence
+from importlib import import_module
 from importlib.util import find_spec
 
 from hpc_dl.comm.choice import has_gpu, installed_horovod
 from hpc_dl.comm.serial import ChildCommunicator
 from hpc_dl.core.dynamo import inlined
-from hpc_dl.core.launcher_env import TIMELINE, TRACKERS, scheduled_job
+from hpc_dl.core.launcher_env import ATTACH, TIMELINE, TRACKERS, find_place, scheduled_job
 from hpc_dl.world import process_sets as registry
 from hpc_dl.world import state
 from hpc_dl.world.process_sets import ProcessSet
 from hpc_dl.world.state import CommunicatorLike, current, is_initialized
+
+#: Makes a process a rank of a supervised Slurm job. It is imported by name, because it belongs to
+#: the launcher, which has asked for it through the variable.
+_ATTACHMENT = "hpc_dl.launch.rank.attachment"
+if ATTACH in os.environ:  # A Keras script may load its checkpoint before it calls `init()`.
+    import_module(_ATTACHMENT).prepare()
 
 
 def init_framework(
@@ -35,6 +42,8 @@ def init_framework(
         from hpc_dl.observe.trackers import check_trackers
 
         check_trackers(trackers)
+    if ATTACH in os.environ:
+        import_module(_ATTACHMENT).attach(find_place())
     begins = not is_initialized()
     if begins and scheduled_job()[0]:  # Slurm signals a rank's children, too.
         from hpc_dl.core.stopping.children import protect_early_workers

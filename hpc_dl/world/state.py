@@ -4,6 +4,7 @@ import atexit
 import contextlib
 import logging
 import os
+import re
 import sys
 import threading
 import weakref
@@ -16,7 +17,7 @@ from hpc_dl.comm.base import BaseCommunicator
 from hpc_dl.comm.choice import describe_choice
 from hpc_dl.comm.protocol import stays_alone
 from hpc_dl.core.dynamo import inlined
-from hpc_dl.core.launcher_env import mark_rank
+from hpc_dl.core.launcher_env import mark_rank, runs_as_horovod
 from hpc_dl.core.lazy import is_instance
 from hpc_dl.core.stopping.shutdown import at_clean_exit
 from hpc_dl.errors import Interrupted, NotInitializedError, OptionError
@@ -33,6 +34,8 @@ CommunicatorLike: TypeAlias = Union[str, Communicator, "MPI.Comm", Sequence[int]
 NOT_INITIALIZED = (
     "hpc_dl is not initialized; call init() first (import hpc_dl.torch as hvd; hvd.init())"
 )
+_WARN = "HPC_DL_STALL_WARN_SECONDS"
+_ABORT = "HPC_DL_STALL_ABORT_SECONDS"
 
 
 class InterruptedOptimizer(Protocol):
@@ -209,14 +212,46 @@ def show_log() -> None:
 
 
 def _watch_for_stalls(comm: Communicator) -> None:
-    if isinstance(comm, BaseCommunicator):
-        for variable, attribute in (
-            ("HPC_DL_STALL_WARN_SECONDS", "warn_seconds"),
-            ("HPC_DL_STALL_ABORT_SECONDS", "abort_seconds"),
-        ):
-            text = os.environ.get(variable)
-            if text is not None:
-                setattr(comm.watchdog, attribute, _seconds(variable, text))
+    if not isinstance(comm, BaseCommunicator):
+        return
+    watchdog = comm.watchdog
+    if runs_as_horovod():
+        _apply_horovods_limits(watchdog)
+    if (text := os.environ.get(_WARN)) is not None:
+        watchdog.warn_seconds = _seconds(_WARN, text)
+    if (text := os.environ.get(_ABORT)) is not None:
+        watchdog.abort_seconds = _seconds(_ABORT, text)
+
+
+def _apply_horovods_limits(watchdog: stall.StallWatchdog) -> None:
+    """Follow ``HOROVOD_STALL_*`` as Horovod's stall inspector does."""
+    if _horovod_number("HOROVOD_STALL_CHECK_DISABLE", 0) > 0:
+        watchdog.warn_seconds = 0.0
+        return
+    warning = _horovod_number("HOROVOD_STALL_CHECK_TIME_SECONDS", 60)
+    limit = _horovod_number("HOROVOD_STALL_SHUTDOWN_TIME_SECONDS", 0)
+    if "HOROVOD_STALL_CHECK_TIME_SECONDS" in os.environ:
+        watchdog.warn_seconds = max(1, warning)  # Horovod's 0 means at once, and ours never.
+    if limit <= 0 or _ABORT in os.environ:
+        return
+    if limit >= warning:
+        watchdog.abort_seconds = limit
+        watchdog.aborts_join = False
+    elif watchdog.rank == 0:
+        log.warning(
+            "HOROVOD_STALL_SHUTDOWN_TIME_SECONDS=%d is ignored, as in Horovod, because it is less "
+            "than HOROVOD_STALL_CHECK_TIME_SECONDS (%d); lower that, or raise the limit",
+            limit,
+            warning,
+        )
+
+
+def _horovod_number(variable: str, default: int) -> int:
+    """Read a variable with the rules of ``strtol``, by which Horovod accepts any text."""
+    if variable not in os.environ:
+        return default
+    digits = re.match(r"\s*[+-]?[0-9]+", os.environ[variable])
+    return int(digits[0]) if digits else 0
 
 
 def _seconds(variable: str, text: str) -> float:

@@ -31,7 +31,11 @@ def build_image(folder: Path) -> Path:
         for file in metadata.files(name) or ():
             if file.locate().is_file():
                 copy(Path(file.locate()), (packages / file).resolve())
-    programs = {"usr/local/bin/python3": sys.executable, "bin/sh": "/bin/sh"}
+    programs = {
+        "usr/local/bin/python3": sys.executable,
+        "bin/sh": "/bin/sh",
+        "bin/bash": "/bin/bash",
+    }
     for name, program in programs.items():
         copy(Path(program), root / name)
     linked = [*programs.values(), *root.rglob("*.so*")]

@@ -171,6 +171,7 @@ _CHECKS: dict[str, Callable[[], str]] = {
     ),
     "micromamba": lambda: _programs("install it from conda-forge", "micromamba"),
     "apptainer": lambda: _programs("install it from conda-forge", "apptainer"),
+    "uv": lambda: _programs("install it from conda-forge", "uv"),
     **{
         name: functools.partial(_programs, f"on Debian: apt-get install {name}", name)
         for name in ("chromium", "gcc", "git", "make", "shellcheck")

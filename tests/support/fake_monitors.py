@@ -20,6 +20,11 @@ class FakeMonitor:
         self.odd: dict[int, tuple] = {}
         self.received: list[dict] = []
         self.is_frozen = self.is_working = False
+        self.is_stepping = self.is_stopped = False
+        self.has_stepped = True
+        self.busy: list[int] = []
+        """The ranks whose main threads are working."""
+        self.advanced = 0
         self.ticks = self.progressed = self.statuses = 0
         self.interval = 1
         self.link.sendall(encode_json({"host": host, "addresses": []}))
@@ -29,6 +34,10 @@ class FakeMonitor:
             "progressed": self.progressed,
             "idle": self.ticks - self.progressed,
             "has_started": True,
+            "has_stepped": self.has_stepped,
+            "since_step": self.ticks - self.advanced,
+            "waited": self.ticks - self.advanced if set(self.ranks) - set(self.odd) else 0,
+            "is_stopped": self.is_stopped,
             "size": self.size,
             "ranks": [(rank, rank) for rank in self.ranks],
             "reports": {},
@@ -36,7 +45,9 @@ class FakeMonitor:
 
     def tick(self) -> None:
         self.ticks += 1
-        if self.is_working:
+        if self.is_stepping:
+            self.advanced = self.ticks
+        if self.is_working or self.is_stepping or self.busy:
             self.progressed = self.ticks
         if self.ticks == 1 or self.ticks % self.interval == 0:
             self.statuses += 1
@@ -49,6 +60,7 @@ class FakeMonitor:
             answer = {
                 "ranks": [(n, n, *self.odd.get(n, WAITS)) for n in self.ranks],
                 "stacks": [(self.odd.get(n, WAITS)[1], "main thread", [n]) for n in self.ranks],
+                "busy": self.busy,
                 "fallback": "",
                 "unreachable": [],
                 "ports_down": [],
@@ -62,9 +74,12 @@ class FakeMonitor:
 class FakeJob:
     """A coordinator and its nodes; a context manager."""
 
-    def __init__(self, run: Path, nodes: int, per_node: int, timeout: int, **options) -> None:
+    def __init__(
+        self, run: Path, nodes: int, per_node: int, timeout: int, step_timeout: int = 0, **options
+    ) -> None:
         self._now, self._reads, size = 0.0, 0, nodes * per_node
         environ = {"HPC_DL_RUN_DIR": str(run), HANG_TIMEOUT: str(timeout)}
+        environ["HPC_DL_STEP_TIMEOUT"] = str(step_timeout)
         self.coordinator = Coordinator(environ, size, clock=self._clock, **options)
         self.nodes = [
             FakeMonitor(self.coordinator.variables(), f"n{n}", range(first, first + per_node), size)

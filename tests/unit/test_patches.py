@@ -248,6 +248,8 @@ KERAS = {
         "CallbackList.__init__: self.set_model(model)",
         "CallbackList._async_dispatch(fn*)",
         "CallbackList.on_epoch_begin(epoch, logs)",
+        "CallbackList.on_predict_batch_end(batch, logs)",
+        "CallbackList.on_test_batch_end(batch, logs)",
         "CallbackList.on_train_batch_end(batch, logs)",
         "CallbackList.set_model(model)",
     ),
@@ -283,6 +285,9 @@ KERAS = {
     ),
     "keras.src.trainers.epoch_iterator": ("EpochIterator.__init__(*)",),
     "tf_keras.src.callbacks": (
+        "CallbackList.on_predict_batch_end(batch, logs)",
+        "CallbackList.on_test_batch_end(batch, logs)",
+        "CallbackList.on_train_batch_end(batch, logs)",
         "CallbackList.set_model(model)",
         "Callback.on_epoch_begin(epoch, logs)",
     ),
@@ -324,6 +329,8 @@ TARGETS = {
     "tensorflow.python.eager.polymorphic_function.concrete_function": (
         "ConcreteFunction._trackable_children(save_type)",
     ),
+    "tensorflow.python.data.ops.iterator_ops": ("OwnedIterator.__next__: self._next_internal()",),
+    "horovod.common.basics": ("HorovodBasics.init: horovod_init_",),
     "tokenize": ("open: _builtin_open(",),
     "concurrent.futures.process": ("ProcessPoolExecutor._spawn_process: target=_process_worker",),
     "multiprocessing.pool": ("Pool._repopulate_pool_static: target=worker",),

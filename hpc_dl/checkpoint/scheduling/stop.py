@@ -82,6 +82,8 @@ class StopWatcher:
         self._process = os.getpid()
         retries.time_left = self.time_left
         stop_requests.forget_final_save()
+        if self.deadline is not None:
+            stop_requests.own_clocks.add(self)
         if threading.current_thread() is not threading.main_thread():
             log.warning(
                 "signals will not stop this run gracefully, because only the main thread can "
@@ -134,6 +136,7 @@ class StopWatcher:
             retries.time_left = None
         if isinstance(error, Interrupted):
             return  # A duplicate signal would otherwise kill the process while it exits.
+        stop_requests.own_clocks.discard(self)
         # After the final save, `ignore_signals` has left no handler to restore.
         is_answered = not self._previous_handlers or isinstance(error, KeyboardInterrupt)
         if self._reason is not None and not is_answered:

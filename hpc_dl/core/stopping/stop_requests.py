@@ -19,7 +19,7 @@ from pathlib import Path
 from types import FrameType
 
 from hpc_dl.core.processes import has_handler, peer_of
-from hpc_dl.core.run_files import SAVED, UNHANDLED
+from hpc_dl.core.run_files import ASKED, ATTACHED, BY_CLOCK, SAVED, UNHANDLED
 
 #: Seconds between two reads of the request file in a small job.
 POLL_INTERVAL = 1.0
@@ -43,6 +43,8 @@ intercepted: set[int] = set()
 delivered: set[int] = set()
 #: Stop signals that arrived after the last step of a Checkpointer, which the next one must answer.
 unanswered: list[int] = []
+#: The Checkpointers that know the time limit. They stop later than the supervisor would ask.
+own_clocks: set[object] = set()
 _has_saved_and_stopped = False
 
 
@@ -116,12 +118,15 @@ class StopRequests:
     Args:
         path: The file. Each of its lines is a signal that the supervisor has received, and when.
         nodes: The number of nodes that read it.
+        is_attached: Whether another program has started this rank. That may forward a signal.
     """
 
-    def __init__(self, path: Path, nodes: int) -> None:
+    def __init__(self, path: Path, nodes: int, is_attached: bool = False) -> None:
         self._path = path
+        self._is_attached = is_attached
         self._interval = max(POLL_INTERVAL, nodes / READS_PER_SECOND)
-        self._margin = WAKE_SECONDS if STOP_FILE in os.environ else SIGNAL_TIMEOUT
+        may_be_signaled = is_attached or STOP_FILE not in os.environ
+        self._margin = SIGNAL_TIMEOUT if may_be_signaled else WAKE_SECONDS
         job = os.environ.get("SLURM_JOB_ID", "")
         self._address = f"\0hpc-dl-stop-{job}-{zlib.crc32(os.fsencode(path))}"
         self._link: socket.socket | None = None
@@ -130,15 +135,15 @@ class StopRequests:
         self.may_have_missed_signals = False
         """Whether `has_reached_script` has found the wakeup descriptor replaced."""
         self._reader, self._writer = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
-        signal.set_wakeup_fd(self._writer, warn_on_full_buffer=False)
+        if (found := signal.set_wakeup_fd(self._writer, warn_on_full_buffer=False)) != -1:
+            signal.set_wakeup_fd(found)  # The script's event loop needs its own.
         os.register_at_fork(after_in_child=self._leave)
 
     def deliver(self, speaks_for_job: bool = False) -> None:
         """Wait for a request, and send SIGUSR1 to this process, unless it has received one.
 
         Args:
-            speaks_for_job: Whether to leave a mark if the script has no handler, so that
-                ``hpc-dl cancel`` does not wait for a save.
+            speaks_for_job: Whether to leave a mark that says whether the script has a handler.
         """
         while not (requests := self._wait()):
             time.sleep(POLL_INTERVAL)
@@ -148,15 +153,35 @@ class StopRequests:
         # An earlier signal had another purpose, such as a stack dump.
         noticed = self._read_signals().get(signal.SIGUSR1, -math.inf)
         has_arrived = noticed > min(requests.values()) - SIGNAL_TIMEOUT
-        if speaks_for_job and isinstance(signal.getsignal(signal.SIGUSR1), DeferredSignal):
+        if speaks_for_job:
             with suppress(OSError):
-                self._path.with_name(UNHANDLED).touch()
+                self._mark_handler()
         if has_handler(os.getpid(), signal.SIGUSR1) and not has_arrived:
             delivered.update(requests)
             os.kill(os.getpid(), signal.SIGUSR1)
 
+    def _mark_handler(self) -> None:
+        """Tell the supervisor and ``hpc-dl cancel`` whether a save is to be expected."""
+        if not isinstance(signal.getsignal(signal.SIGUSR1), DeferredSignal):
+            self._path.with_name(ASKED).touch()
+            return
+        # A wrapper may have taken the request for its rank, or a launcher leave it to its ranks.
+        if (ASKED if self._is_attached else ATTACHED) not in os.listdir(self._path.parent):
+            self._path.with_name(UNHANDLED).touch()
+
+    def _due_requests(self) -> dict[int, float]:
+        """Return the requests on which this process acts.
+
+        The user has not asked for that of the clock, so it waits for a handler that needs it.
+        """
+        requests = self._read_requests()
+        is_unhandled = isinstance(signal.getsignal(signal.SIGUSR1), DeferredSignal)
+        if len(requests) > 1 or own_clocks or is_unhandled:
+            requests.pop(BY_CLOCK, None)
+        return requests
+
     def _wait(self) -> dict[int, float]:
-        """Return the requests once there are any, or once the node's reader has exited.
+        """Return the requests once any is due, or once the node's reader has exited.
 
         The rank that holds the node's socket polls the file, and closes the socket to wake the
         others. A rank that cannot use the socket polls by itself.
@@ -174,10 +199,10 @@ class StopRequests:
                     with suppress(ConnectionError):
                         while not _is_closed(link):
                             self._read_signals()
-                    return self._read_requests()
+                    return self._due_requests()
             # Spread the reads of a large job, without drawing from the script's generator.
             time.sleep(self._interval * os.urandom(1)[0] / 256)
-            while not (requests := self._read_requests()):
+            while not (requests := self._due_requests()):
                 self._read_signals()  # A script's timer signals would otherwise fill the pipe.
                 time.sleep(self._interval)
             return requests
@@ -199,6 +224,8 @@ class StopRequests:
         if _has_saved_and_stopped:
             return True
         requests = self._read_requests()
+        if BY_CLOCK not in delivered:
+            requests.pop(BY_CLOCK, None)
         received = set(self._read_signals())
         if not self._stop_observing():  # asyncio, for one, installs a descriptor of its own.
             self.may_have_missed_signals = True
@@ -210,6 +237,10 @@ class StopRequests:
         if signal.SIGTERM in requests:
             received.add(signal.SIGTERM)
         return bool((received & {signal.SIGUSR1, signal.SIGTERM}) - intercepted)
+
+    def has_requests(self) -> bool:
+        """Return whether the supervisor has asked the job to stop."""
+        return bool(self._read_requests())
 
     def _stop_observing(self) -> bool:
         """Remove the wakeup descriptor, and return whether it was still installed."""

@@ -16,7 +16,9 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
+from hpc_dl.core.launcher_env import HANG_TIMEOUT, STEP_TIMEOUT
 from hpc_dl.core.programs import run_program
+from hpc_dl.core.verdict import VerdictListener
 from hpc_dl.health.devices import device_problems
 from hpc_dl.health.memory import REMEDY
 from hpc_dl.health.memory_usage import oom_kills
@@ -28,8 +30,10 @@ from hpc_dl.launch.driver.job_result import JobResult
 from hpc_dl.launch.driver.monitoring import run_directory
 from hpc_dl.launch.restarts.diagnosis import (
     CHECK_TIMEOUT,
+    Crash,
     Evidence,
     Failure,
+    explain_abort,
     explain_failure,
     find_faulty_nodes,
     hang_failure,
@@ -38,6 +42,8 @@ from hpc_dl.launch.restarts.ending import DEVICE_ERROR, HANG, HUNG, OUT_OF_MEMOR
 
 #: Seconds between two looks at the monitor's records.
 _POLL_INTERVAL = 1.0
+#: The variables and options with which the monitor ends a hung job.
+_TIMEOUTS = {HANG_TIMEOUT: "--hang-timeout", STEP_TIMEOUT: "--step-timeout"}
 _KILLED = 128 + signal.SIGKILL
 #: The exit code of ssh if it cannot connect, and the number of hosts to check at once.
 _SSH_FAILED, _PARALLEL_CHECKS = 255, 64
@@ -47,7 +53,7 @@ class LaunchAttempt:
     """Collects the evidence about one start of a job.
 
     Args:
-        environ: The ranks' environment, which names the run directory.
+        environ: The ranks' environment, which names the run directory and the timeouts.
         is_local: Whether the ranks run on this machine.
     """
 
@@ -56,6 +62,18 @@ class LaunchAttempt:
         self._evidence = Evidence(run_directory(environ))
         self._kills = oom_kills() if is_local else None
         self._is_hung, self._next_poll = False, 0.0
+        self.timeouts = [
+            option for name, option in _TIMEOUTS.items() if environ.get(name, "") not in ("", "0")
+        ]
+        """The options with which the monitor may end this start."""
+        self._verdict = VerdictListener() if self.timeouts else None
+        self.variables = self._verdict.variables if self._verdict else {}
+        """The environment variables with which the monitor reports that to the launcher."""
+
+    def close(self) -> None:
+        """Stop listening for the monitor."""
+        if self._verdict is not None:
+            self._verdict.close()
 
     def is_hung(self) -> bool:
         """Return whether the monitor has ended the job. This is cheap enough for a polling loop."""
@@ -65,6 +83,9 @@ class LaunchAttempt:
         return self._is_hung
 
     def _hang(self) -> Failure | None:
+        if self._verdict is not None and (record := self._verdict.poll()):
+            return hang_failure(record)
+        # The coordinator is on another machine if the user's mpirun options have put rank 0 there.
         if chosen := chosen_run(self._environ):  # It may hold the hangs of earlier launches.
             for hang in read_hangs(Path(chosen)):
                 if hang.state == "ended" and hang.time >= self._began:
@@ -91,7 +112,8 @@ class LaunchAttempt:
 
     def _find_root_cause(self, result: JobResult, output: Iterable[bytes]) -> JobResult:
         if hang := self._hang():  # The ranks' errors are consequences of the kill.
-            message = f"{hang.message}; all ranks were terminated (--hang-timeout)"
+            options = " or ".join(self.timeouts) or _TIMEOUTS[HANG_TIMEOUT]
+            message = f"{hang.message}; all ranks were terminated ({options})"
             return JobResult(HUNG, message, hang.rank, failure=hang)
         oom_kill = self._evidence.oom_kill()
         was_killed = result.code == _KILLED or result.error
@@ -101,6 +123,8 @@ class LaunchAttempt:
             oom_kill = f"out of memory on {socket.gethostname()}: the kernel killed {victim}"
         log = b"\n".join(output).decode(errors="replace") + "\n" + result.mpirun_output
         failure = explain_failure(result.error, log, oom_kill, rank=result.failed_rank)
+        if failure is None and not result.is_final:
+            failure = self._abort_after_save(result, log)
         if failure is None:
             return result
         if failure.cause == OUT_OF_MEMORY:
@@ -108,6 +132,10 @@ class LaunchAttempt:
         if not result.error or failure.cause == HANG:  # The message would lack the cause.
             result = replace(result, message=f"{failure.message}\n{result.message}")
         return replace(result, failure=failure)
+
+    def _abort_after_save(self, result: JobResult, log: str) -> Failure | None:
+        abort = explain_abort(Crash(result.code, result.failed_rank), result.error, log)
+        return abort if abort and self._evidence.has_progress(int(self._began * 1e9)) else None
 
 
 def locate(failure: Failure, hosts: Sequence[str], is_elastic: bool) -> Failure:

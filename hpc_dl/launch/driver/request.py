@@ -1,7 +1,6 @@
 """Validate a launch request, build the command that runs it, and restart it after failures."""
 
 import itertools
-import math
 import os
 import shlex
 import sys
@@ -25,10 +24,11 @@ from hpc_dl.core.launcher_env import (
     EXPECTED_SIZE,
     HANG_TIMEOUT,
     STARTED_BEFORE,
+    STEP_TIMEOUT,
 )
 from hpc_dl.core.text import plural
 from hpc_dl.errors import MissingComponentError, OptionError
-from hpc_dl.health.settings import chosen_run
+from hpc_dl.health.settings import check_timeout, chosen_run
 from hpc_dl.launch import protocol
 from hpc_dl.launch.driver.allocation import DIALECTS, Allocation
 from hpc_dl.launch.driver.hostfile import assign_ranks, read_hosts
@@ -117,6 +117,8 @@ class Request:
         hang_timeout: Seconds without progress after which a hung job is ended, or 0 for never.
         all_hosts: ``hosts`` with their unused slots, which can replace those of a faulty host.
         allocation: The allocation that ``hosts`` belong to, whose launcher starts the ranks.
+        step_timeout: Seconds without a step, batch or collective after which a job is ended, or 0
+            for never.
     """
 
     script: str
@@ -139,6 +141,7 @@ class Request:
     hang_timeout: float = 0.0
     all_hosts: Sequence[str] = ()
     allocation: Allocation | None = None
+    step_timeout: float = 0.0
 
     def __post_init__(self) -> None:
         if self.servers < 0:
@@ -156,11 +159,8 @@ class Request:
             raise OptionError(f"-n {self.ranks}: the number of ranks must be 1 or more")
         if self.timeout is not None and not self.timeout > 0:
             raise OptionError(f"--timeout {self.timeout:g}: expected a number of seconds above 0")
-        if not 0 <= self.hang_timeout < math.inf:
-            raise OptionError(
-                f"--hang-timeout {self.hang_timeout:g}: expected a number of seconds, or 0 to let "
-                "a hung job run"
-            )
+        check_timeout("--hang-timeout", self.hang_timeout)
+        check_timeout("--step-timeout", self.step_timeout)
         if not self.grace > 0:
             raise OptionError(f"--grace {self.grace:g}: expected a number of seconds above 0")
         path = Path(self.script)
@@ -260,12 +260,14 @@ def launch(request: Request, out: BinaryIO, err: BinaryIO) -> JobResult:
     dialect = DIALECTS.get(request.allocation.launcher) if request.allocation else None
     is_tolerant = request.servers or request.elastic
     mpirun = None if is_tolerant or dialect else _find_mpirun(request, screen)
-    attempt = LaunchAttempt({**os.environ, **request.environment}, not request.is_remote)
+    attempt = LaunchAttempt({**os.environ, **_rank_variables(request)}, not request.is_remote)
+    request = replace(request, environment={**request.environment, **attempt.variables})
     with ExitStack() as stack:
+        stack.callback(attempt.close)
         if request.hosts and not is_tolerant:  # Fault-tolerant jobs host their own.
             request = _with_coordinator(request, screen, stack)
         job = plan_job(request, mpirun, os.environ)
-        if job.environment.get(HANG_TIMEOUT):
+        if attempt.timeouts:
             job = replace(job, is_hung=attempt.is_hung)
         if request.is_remote:
             if not is_tolerant:
@@ -274,7 +276,7 @@ def launch(request: Request, out: BinaryIO, err: BinaryIO) -> JobResult:
         else:
             with open_terminal(out.fileno()) if interactive else nullcontext() as terminal:
                 result = run_job(job, screen, terminal)
-    result = attempt.explain(result, screen.recent)
+        result = attempt.explain(result, screen.recent)
     if result.code != 0:
         _show_failure(result, screen)
     screen.close(READER_TIMEOUT if result.interrupted else None)
@@ -301,8 +303,9 @@ def _with_coordinator(request: Request, screen: Screen, stack: ExitStack) -> Req
 
 def _rank_variables(request: Request) -> dict[str, str]:
     """Return the variables that a request sets on all ranks."""
-    timeout = {HANG_TIMEOUT: f"{request.hang_timeout:g}"} if request.hang_timeout else {}
-    return {**request.environment, **timeout}
+    timeouts = {HANG_TIMEOUT: request.hang_timeout, STEP_TIMEOUT: request.step_timeout}
+    given = {name: f"{seconds:g}" for name, seconds in timeouts.items() if seconds}
+    return {**request.environment, **given}
 
 
 def _find_mpirun(request: Request, screen: Screen) -> Mpirun | None:

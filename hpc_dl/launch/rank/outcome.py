@@ -8,22 +8,31 @@ import json
 import os
 import signal
 import sys
+import time
 from collections.abc import Mapping, MutableMapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Literal
 
 from hpc_dl.core import run_files
-from hpc_dl.core.launcher_env import ROSTER, RankPlacement, find_place
+from hpc_dl.core.files import anonymous_file
+from hpc_dl.core.launcher_env import ATTACH, ROSTER, SUPERVISED_JOB, RankPlacement, find_place
 from hpc_dl.core.stopping import shutdown
-from hpc_dl.core.stopping.stop_requests import StopRequests, defer_signal
+from hpc_dl.core.stopping.stop_requests import (
+    SHELL_IGNORES,
+    SHELL_MARKS,
+    StopRequests,
+    defer_signal,
+)
 from hpc_dl.core.text import abridged
-from hpc_dl.errors import OptionError
+from hpc_dl.errors import Interrupted, OptionError
 from hpc_dl.health.threads import start_hidden
 from hpc_dl.launch.protocol import TRACEBACK_LIMIT, ExitReport
 
 #: Names the file that ``launch/slurm/supervisor.py`` reads when the ranks have ended.
 VARIABLE = "HPC_DL_OUTCOME"
+#: The name of a file that an attached rank keeps open, by which the relay recognizes it.
+RANK_FILE = "hpc-dl-attached-rank"
 
 #: The script has finished, saved a checkpoint to resume from, or exited on a stop request. `unfit`
 #: means that a node has failed the preflight.
@@ -72,7 +81,7 @@ class RankRecord:
         if was_stopped and (speaks_for_job or not self._is_dispensable):
             self._mark(run_files.STOPPED)
         if report.code != 0:
-            _record_error(report, self._path, was_stopped)
+            _record_error(report, self._path, find_place(), was_stopped)
             if not self._is_dispensable:
                 record_failure(report.code, self._path)
             return
@@ -96,10 +105,106 @@ class RankRecord:
             (self._marks / name).touch()
 
 
-def watch_requests(path: Path, environ: Mapping[str, str]) -> StopRequests:
+class AttachedRecord:
+    """Leaves the facts about a rank that another program has started. Create it on the main thread.
+
+    The outcome is left to that program, because another training may follow this one.
+
+    Args:
+        path: The outcome file.
+        environ: The rank's environment.
+        place: The rank's placement.
+    """
+
+    def __init__(self, path: Path, environ: MutableMapping[str, str], place: RankPlacement) -> None:
+        self._path = path
+        self._marks = path.with_name(run_files.MARKS)
+        self._place = place
+        self._is_relaunched = environ.get("TORCHELASTIC_RESTART_COUNT", "0") != "0"
+        # Unless it is to be restarted, a submitted shell script gets no request, as under sbatch.
+        self._takes_requests = SHELL_IGNORES in environ or SHELL_MARKS not in environ
+        environ[SHELL_MARKS] = str(self._marks)
+        self._requests = watch_requests(path, environ, is_attached=True)
+
+    def begin_training(self) -> bool:
+        """Start to watch for stop requests.
+
+        Returns:
+            Whether this is rank 0 of the first training of the start.
+
+        Raises:
+            Interrupted: An earlier training has stopped on request, so this one would build on
+                unfinished weights.
+        """
+        from hpc_dl.core.stopping.children import protect_children
+
+        is_rank_0 = self._place.rank == 0
+        if self._takes_requests:
+            if self._requests.has_requests() and self._has(run_files.STOPPED, run_files.SAVED):
+                text = "this training does not start, because the job has stopped to be requeued"
+                if is_rank_0:
+                    print(f"hpc-dl: {text}", file=sys.stderr)
+                raise Interrupted(text)
+            defer_signal(signal.SIGUSR1)
+            anonymous_file(RANK_FILE)  # It stays open for as long as the process lives.
+            protect_children()
+            start_hidden(lambda: self._requests.deliver(speaks_for_job=is_rank_0))
+        if not is_rank_0:
+            return False
+        for name in (run_files.FAILURE, run_files.ERROR):  # Those of an earlier training.
+            _remove(self._path.with_name(name))
+        _remove(self._marks / run_files.STOPPED)
+        with suppress(OSError):
+            (self._marks / run_files.TRAINING).touch()
+            if self._is_relaunched:
+                (self._marks / run_files.RELAUNCHED).write_text(f"{time.time():.3f}")
+            (self._marks / run_files.ATTACHED).touch(exist_ok=False)
+            return True
+        return False
+
+    def end_training(self, report: ExitReport) -> bool:
+        """Note how the script has ended, and return whether it has done so by itself."""
+        was_stopped = self._takes_requests and self._requests.has_reached_script()
+        if was_stopped:
+            with suppress(OSError):
+                (self._marks / run_files.STOPPED).touch()
+        if report.code:
+            _record_error(report, self._path, self._place, was_stopped)
+            record_failure(report.code, self._path)
+        if self._place.rank == 0:
+            _remove(self._marks / run_files.ASKED)
+            if not report.code:
+                _remove(self._marks / run_files.TRAINING)
+        return not (report.code or was_stopped)
+
+    def _has(self, *names: str) -> bool:
+        try:
+            return not set(names).isdisjoint(os.listdir(self._marks))
+        except OSError:
+            return False
+
+
+def _remove(path: Path) -> None:
+    with suppress(OSError):
+        path.unlink()
+
+
+def invite_ranks(path: Path, environ: MutableMapping[str, str]) -> bool:
+    """Let the processes that this one starts attach themselves, and return whether they can.
+
+    The supervisor of an earlier release, which a stored run keeps, would misread their marks.
+    """
+    if SUPERVISED_JOB in environ:
+        environ[ATTACH] = str(path)
+    return SUPERVISED_JOB in environ
+
+
+def watch_requests(
+    path: Path, environ: Mapping[str, str], is_attached: bool = False
+) -> StopRequests:
     """Return the stop requests of the job whose outcome file is ``path``."""
     nodes = int(environ.get("SLURM_JOB_NUM_NODES") or 1)
-    return StopRequests(path.with_name(run_files.MARKS) / run_files.STOP, nodes)
+    return StopRequests(path.with_name(run_files.MARKS) / run_files.STOP, nodes, is_attached)
 
 
 def take_path(environ: MutableMapping[str, str]) -> Path | None:
@@ -132,13 +237,13 @@ def record_failure(exit_code: int, path: Path | None) -> None:
             os.symlink(str(exit_code), path.with_name(run_files.FAILURE))
 
 
-def _record_error(report: ExitReport, path: Path, was_stopped: bool) -> None:
+def _record_error(report: ExitReport, path: Path, place: RankPlacement, was_stopped: bool) -> None:
     """Record the report of the first rank that fails, next to the outcome file.
 
     From it, the supervisor tells a device error from a bug. Later errors may be mere consequences.
     """
     if report.code != os.EX_TEMPFAIL:
-        place, text = find_place(), report.traceback[-TRACEBACK_LIMIT:]
+        text = report.traceback[-TRACEBACK_LIMIT:]
         fields = {"rank": place.rank, "node": place.node, "error": text, "stopped": was_stopped}
         with suppress(OptionError):  # This may be the error that is being reported.
             fields["shutdown"] = int(shutdown.timeout(os.environ))

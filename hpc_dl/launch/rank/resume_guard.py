@@ -28,27 +28,49 @@ from hpc_dl.launch.protocol import ExitWithMessage
 ALLOW_OVERWRITE = "HPC_DL_ALLOW_OVERWRITE"
 #: The record in the run directory.
 FILE = run_files.SAVES
+#: The event that follows the saves of one of a shell script's trainings.
+_FINISHED = "finished"
 #: Directories whose new files are not training state, unless the job also works or saves there.
 _TRANSIENT = ("/dev/", "/etc/", "/proc/", "/run/", "/sys/", "/tmp/", "/var/")
 #: The file that completes the checkpoint of a Checkpointer.
 _MANIFEST = re.compile(r".*/step-\d[^/]*/manifest\.json")
 
 
-def install(environ: Mapping[str, str], is_submitted: bool) -> None:
-    """Guard the saves of this rank, if its job has a run directory."""
+def install(
+    environ: Mapping[str, str], is_submitted: bool, is_first: bool = True, loaded: str = ""
+) -> None:
+    """Guard the saves of this rank, if its job has a run directory.
+
+    Args:
+        environ: The rank's environment.
+        is_submitted: Whether ``hpc-dl resume`` can continue the run.
+        is_first: Whether this is the first training of the start. A later one may well be new, so
+            its saves are only recorded.
+        loaded: The newest checkpoint that the script has loaded so far, if any.
+    """
     run = run_directory(environ)
     if run is None:
         return
-    if STARTED_BEFORE not in environ:  # A new job may overwrite whatever it likes.
+    if is_first and STARTED_BEFORE not in environ:  # A new job may overwrite whatever it likes.
         with suppress(OSError):
             (run / FILE).unlink()
     watch_steps()
     watch_keras()
-    watch_files(ResumeGuard(run, is_submitted, environ.get(ALLOW_OVERWRITE) != "1"))
+    guard = ResumeGuard(run, is_submitted, is_first and environ.get(ALLOW_OVERWRITE) != "1")
+    watch_files(guard)
+    if loaded:
+        guard(FileEvent("read", loaded, is_checkpoint=True))
     if "HPC_DL_STAGING" in environ:
         from hpc_dl.launch.rank import staged_writes
 
         staged_writes.install(environ)
+
+
+def note_finished_training(environ: Mapping[str, str]) -> None:
+    """Record that the checkpoints so far belong to a training that need not be resumed."""
+    if (run := run_directory(environ)) is not None and (run / FILE).exists():
+        with suppress(OSError):
+            append_line(run / FILE, json.dumps({"event": _FINISHED, "time": time.time()}))
 
 
 class ResumeGuard:
@@ -67,9 +89,13 @@ class ResumeGuard:
         self._has_warned = False
         #: The checkpoints of earlier starts, until the script loads one, and the oldest's time.
         self._unread, self._since = read_checkpoints(run / FILE) if is_strict else ({}, 0.0)
+        #: Whether a training was interrupted. A shell script may skip those that have finished.
+        self._must_resume = False
         if self._unread:
             from hpc_dl.launch.restarts.diagnosis import may_be_save
 
+            events = [entry.get("event") for entry in read_log(run / FILE, parse_object)]
+            self._must_resume = [x for x in events if x in ("saved", _FINISHED)][-1:] == ["saved"]
             self._may_be_save = may_be_save
             folders = {real_path(os.curdir), str(run), *map(os.path.dirname, self._unread)}
             self._folders = tuple(os.path.join(folder, "") for folder in folders)
@@ -120,11 +146,12 @@ class ResumeGuard:
         return is_newer and event.path not in self._written
 
     def _note_save(self, path: str) -> None:
+        has_started_over = bool(self._unread) and self._must_resume
         if path not in self._recorded:
             self._recorded.add(path)
             run = os.path.realpath(self._run)
-            self._record("saved", real_path(path), resumed=not self._unread, run=run)
-        if self._unread and not self._has_warned:
+            self._record("saved", real_path(path), resumed=not has_started_over, run=run)
+        if has_started_over and not self._has_warned:
             self._has_warned = True
             text = f"the script has started from scratch after a restart. {self._remedy()}"
             print(f"hpc-dl: {text}", file=sys.stderr, flush=True)

@@ -15,6 +15,7 @@ from hpc_dl.launch.restarts.ending import (
     FINISHED,
     HANG,
     HUNG,
+    LAUNCH_FAILURE,
     NODE_FAILURE,
     OUT_OF_MEMORY,
     RAN_TO_END,
@@ -51,6 +52,7 @@ _DEVICE_ERROR = re.compile(
     r"|(Memory access fault|HW Exception) by GPU|(ZE|UR|PI)_(RESULT_)?ERROR_DEVICE_|oneCCL: "
     # Horovod and XLA name the call that has failed.
     r"|\b(nccl|cuda|hip)[A-Z]\w+ failed: |NCCL async error: |[NR]CCL operation .* failed: "
+    r"|\bGPU Error:"
 )
 #: Timeouts of a collective, of NCCL's watchdog itself, and of the wait for a new communicator.
 _TIMEOUT = re.compile(
@@ -73,16 +75,21 @@ _ABORT = re.compile(
     r"(?:what\(\): +|(?=(?:Memory access fault|HW Exception) by GPU"
     r"|ProcessGroupNCCL's watchdog got stuck))(.*)"
 )
-#: Errors of a rank whose peer or loader worker has died. They do not say why it has.
+#: What faulthandler prints on SIGABRT. A launcher or a shell may hide the signal.
+_ABORTED = "Fatal Python error: Aborted"
+#: Errors of a process whose peer, rank or loader worker has died. They do not say why it has.
 _FOLLOW_ON = re.compile(
     r"Connection (closed|reset) by|Broken ?[Pp]ipe|ncclRemoteError|remote process exited"
     r"|PeerFailedError|Dist(Network|Store)Error|DataLoader worker \(pid|BrokenProcessPool"
+    r"|ProcessExitedException|ChildFailedError"
 )
 #: Slurm's reports of a kill, with memory cgroups and with OverMemoryKill.
 _SLURM_OOM = re.compile(
     r"error: (Detected \d+ oom.kill event.*|\S+ tasks? [\d,-]+: Out Of Memory"
     r"|.*exceeded memory limit.*)"
 )
+#: srun's report on a node that could not start its tasks.
+_NOT_LAUNCHED = re.compile(r"srun: error: ((?:task \d+ launch|Task launch for .*) failed.*)")
 #: The reports of srun and mpirun on a rank that has exited abnormally.
 _SRUN_EXIT = re.compile(r"srun: error: (?P<node>\S+): tasks? (?P<rank>\d+)[\d,-]*: (?P<how>.+)")
 _MPIRUN_EXIT = re.compile(
@@ -111,7 +118,7 @@ class Failure(NamedTuple):
     """A hang, device error or out-of-memory kill that has ended a job.
 
     Args:
-        cause: `HANG`, `DEVICE_ERROR` or `OUT_OF_MEMORY`.
+        cause: `HANG`, `DEVICE_ERROR`, `LAUNCH_FAILURE` or `OUT_OF_MEMORY`.
         message: One line that describes it.
         node: The node on which it began, if that is known.
         rank: The rank with which it began, if that is known.
@@ -239,6 +246,36 @@ def explain_failure(
     return Failure(DEVICE_ERROR, f"device error{where}: {found[0].strip()[:300]}", node, rank)
 
 
+def explain_abort(crash: Crash, error: str, log: str) -> Optional[Failure]:
+    """Return a failure if native code has aborted a rank, unless the script is at fault.
+
+    The runtimes of GPUs do that after a fault, each in its own words. So does a bug, which is why
+    only a job that has saved should be restarted for it.
+
+    Args:
+        crash: The first failure of a rank.
+        error: The traceback of the first rank that raised an exception, if any did.
+        log: The end of the job's output.
+    """
+    is_aborted = crash.code == 128 + signal.SIGABRT or _ABORTED in log
+    if not is_aborted or (error and not _FOLLOW_ON.search(error)):
+        return None
+    if _ASSERTION.search(log) or _SCRIPT_ERROR.search("\n".join(_ABORT.findall(log))):
+        return None
+    if crash.code != 128 + signal.SIGABRT or crash.rank is None:
+        return Failure(DEVICE_ERROR, "native code aborted a rank (SIGABRT)")
+    who = f"rank {crash.rank}" + (f" on {crash.node}" if crash.node else "")
+    return Failure(DEVICE_ERROR, f"native code aborted {who} (SIGABRT)", crash.node, crash.rank)
+
+
+def explain_failed_launch(log: str) -> Optional[Failure]:
+    """Return a failure if Slurm could not launch the tasks of a step, as on a rebooted node."""
+    found = _NOT_LAUNCHED.search(log)
+    if found is None:
+        return None
+    return Failure(LAUNCH_FAILURE, f"Slurm could not launch the ranks: {found[1][:300]}")
+
+
 def slurm_oom_kill(log: str) -> str:
     """Return Slurm's last report of an out-of-memory kill in a log, or an empty string."""
     return "".join(f"out of memory: {line}" for line in _SLURM_OOM.findall(log)[-1:])
@@ -308,11 +345,16 @@ class Evidence:
             return False
         return bool(self.saves("saved")) or has_saved(os.path.dirname(self._saves), since)
 
-    def hang(self) -> Optional[Failure]:
-        """Return the hang for which the monitor has ended the job, if it has."""
-        for record in read_lines(self._hangs, self._offset):
-            if record.get("state") == "ended":
-                with suppress(KeyError, TypeError):
+    def hang(self, after: float = 0.0, sent: Optional[Dict[str, Any]] = None) -> Optional[Failure]:
+        """Return the hang for which the monitor has ended the job, if it has.
+
+        Args:
+            after: The Unix time before which hangs do not count.
+            sent: The record that the monitor has sent to the launcher, if any.
+        """
+        for record in [sent or {}, *read_lines(self._hangs, self._offset)]:
+            with suppress(KeyError, TypeError):
+                if record["state"] == "ended" and record.get("time", after) >= after:
                     return hang_failure(record)
         return None
 

@@ -16,6 +16,9 @@ TIME_LIMIT, PREEMPTION, CANCEL, SIGNAL = "time limit", "preemption", "cancel", "
 #: Why a start has failed.
 HANG, DEVICE_ERROR, OUT_OF_MEMORY = "hang", "device error", "out of memory"
 ERROR, NODE_FAILURE = "error", "node failure"
+LAUNCH_FAILURE = "launch failure"
+#: The causes after which the nodes are checked, and the job restarts in its allocation.
+RECOVERABLE = (HANG, DEVICE_ERROR, LAUNCH_FAILURE)
 #: The exit code of a job that was ended because it hung.
 HUNG = os.EX_SOFTWARE
 RAN_TO_END = "the script ran to its end, but did not exit cleanly"

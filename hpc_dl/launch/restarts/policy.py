@@ -8,7 +8,7 @@ from typing import Mapping, NamedTuple, Optional
 
 from hpc_dl.core.run_files import RESTARTS
 from hpc_dl.launch.restarts.diagnosis import Failure, describe_exclusions
-from hpc_dl.launch.restarts.ending import DEVICE_ERROR, FAILED, HANG, NODE_FAILURE, Ending
+from hpc_dl.launch.restarts.ending import FAILED, NODE_FAILURE, RECOVERABLE, Ending
 
 #: The actions of `decide`: end the job, requeue it, or rerun its script in the same allocation.
 END, REQUEUE, RESTART = "end", "requeue", "restart"
@@ -74,7 +74,7 @@ def decide(
     if ending.cause == NODE_FAILURE and restarts.in_place:
         return Decision(RESTART, f"{reason}; continuing on the other nodes")
 
-    is_recovery = ending.cause in (HANG, DEVICE_ERROR)
+    is_recovery = ending.cause in RECOVERABLE
     may_retry_error = restarts.after_errors and not restarts.unsaved
     if ending.state == FAILED and ending.cause != NODE_FAILURE and not is_recovery:
         if not may_retry_error:

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from hpc_dl.core.launcher_env import scheduled_job
-from hpc_dl.core.processes import read_proc
+from hpc_dl.core.processes import read_proc, signals_in
 from hpc_dl.errors import MissingComponentError, OptionError
 from hpc_dl.launch.slurm import jobs
 from hpc_dl.launch.slurm.render import STARTUP_SECONDS
@@ -60,6 +60,8 @@ class BatchJob:
         receives_signals: Whether this process has replaced the batch script's shell.
         folder: The directory in which the batch script has started, if it is known.
         last_line: The batch script's last line that is not a comment, if it is known.
+        shell_survives: The signals that its shell traps or ignores.
+        keeps_log: Whether Slurm appends to the log after a requeue.
     """
 
     number: str
@@ -72,6 +74,8 @@ class BatchJob:
     receives_signals: bool
     folder: str = ""
     last_line: str = ""
+    shell_survives: frozenset[int] = frozenset()
+    keeps_log: bool = True
 
     @property
     def is_warned_too_early(self) -> bool:
@@ -100,7 +104,7 @@ def find_batch_job(environ: Mapping[str, str]) -> BatchJob:
     if re.match(r"slurmstepd: \[\d+\.\d", read_proc(f"{os.getppid()}/cmdline")):
         raise OptionError(
             "srun has started `hpc-dl supervise`, which must run once for the whole job; write "
-            "`exec hpc-dl supervise srun ...` instead"
+            "`hpc-dl supervise srun ...` instead"
         )
     if shutil.which("scontrol") is None:
         raise MissingComponentError(
@@ -115,7 +119,7 @@ def find_batch_job(environ: Mapping[str, str]) -> BatchJob:
     if fields.get("BatchFlag") == "0":
         raise OptionError(elsewhere)
     state = jobs.parse(shown) if fields else jobs.SlurmJob(number, "RUNNING")
-    own_pid = str(os.getpid())
+    shell = int(environ.get("SLURM_TASK_PID") or os.getpid())
     return BatchJob(
         number=number,
         start=start,
@@ -124,10 +128,20 @@ def find_batch_job(environ: Mapping[str, str]) -> BatchJob:
         may_requeue=fields.get("Requeue") != "0",
         excluded=fields.get("ExcNodeList", "").replace("(null)", ""),
         warning=find_warning(script, environ),
-        receives_signals=environ.get("SLURM_TASK_PID", own_pid) == own_pid,
+        receives_signals=shell == os.getpid(),
         folder=fields.get("WorkDir", ""),
         last_line=find_last_line(script),
+        shell_survives=frozenset(signals_in(shell, "SigCgt") | signals_in(shell, "SigIgn")),
+        keeps_log=_appends_to_log(environ),
     )
+
+
+def _appends_to_log(environ: Mapping[str, str]) -> bool:
+    """Return whether ``--open-mode``, which sbatch exports, or the site's default is to append."""
+    if mode := environ.get("SLURM_OPEN_MODE"):
+        return mode.startswith("a")
+    config = try_call("scontrol", "show", "config") or ""
+    return not re.search(r"JobFileAppend *= *(0|[Nn]o)", config)
 
 
 def find_last_line(script: str) -> str:
@@ -168,10 +182,12 @@ def check_job(job: BatchJob) -> list[str]:
             "choose a fixed --run-dir, and queue the script several times with "
             "`sbatch --dependency=singleton`"
         )
+    elif not job.keeps_log:
+        problems.append("each requeue will erase this log; add `#SBATCH --open-mode=append`")
     if not job.receives_signals:
         problems.append(
-            "Slurm sends its warning to the shell of the batch script, which does not pass it on "
-            "and may die of it; write `exec hpc-dl supervise ...`, without a pipe"
+            "without `exec`, a preemption may end this job before it has saved or been requeued. "
+            "If this is the script's last command and has no pipe, write `exec hpc-dl supervise`"
         )
     elif job.last_line and "supervise" not in job.last_line:
         problems.append(
@@ -180,23 +196,31 @@ def check_job(job: BatchJob) -> list[str]:
         )
     warning = job.warning
     if warning is None:
-        if math.isfinite(job.limit):
+        if math.isfinite(job.limit) and not job.may_requeue and job.receives_signals:
             problems.append(
                 "the batch script has no --signal. Unless you have passed one to sbatch, only a "
                 f"Checkpointer saves before the time limit, by the clock; add `{_RECOMMENDED}`"
             )
         return problems
 
+    # Without `exec`, the recommended signal would kill the batch script's shell.
+    remedy = f"write `{_RECOMMENDED}`" if job.receives_signals else "remove it"
     is_handled = warning.is_signal(signal.SIGUSR1) or warning.is_signal(signal.SIGTERM)
     if not warning.is_for_batch_script:
         # A script that saves and exits on it would seem to have finished.
         raise OptionError(
             f"--signal={warning.text} has no `B:`, so it would bypass `hpc-dl supervise`, and may "
-            f"kill mpirun's daemons and the script's child processes; write `{_RECOMMENDED}`"
+            f"kill mpirun's daemons and the script's child processes; {remedy}"
         )
     if job.receives_signals and not is_handled:
-        raise OptionError(f"--signal={warning.text} would kill this job; write `{_RECOMMENDED}`")
-    if job.is_warned_too_early:
+        raise OptionError(f"--signal={warning.text} would kill this job; {remedy}")
+    if not job.receives_signals:
+        if not any(warning.is_signal(x) for x in signal.Signals if x in job.shell_survives):
+            problems.append(
+                f"--signal={warning.text} will kill the shell of the batch script, and this job "
+                "with it; remove it, because `hpc-dl supervise` watches the time limit itself"
+            )
+    elif job.is_warned_too_early:
         if warning.is_signal(signal.SIGUSR1):
             result = "the job trains for half of that before it acts on the signal"
         else:

@@ -45,7 +45,9 @@ def save_before_cancel(
     # The next job of a chain, or task of an array, would otherwise take a stopped one's place.
     pending = [job for job in found if any(task.state == "PENDING" for task in found[job])]
     jobs.cancel(pending, "--state=PENDING")
-    jobs.cancel(asked, "--state=RUNNING", "--batch", "--signal=USR1")
+    # The signal would kill a batch script's shell, so a supervisor under one looks for the mark.
+    if not submitted.settings.get("in_shell"):
+        jobs.cancel(asked, "--state=RUNNING", "--batch", "--signal=USR1")
     limit, deadline = jobs.duration(seconds), time.monotonic() + seconds
     say(f"waiting up to {limit} for job {jobs.ids(found)} to save; Ctrl-C cancels at once")
     latest, has_warned = found, False

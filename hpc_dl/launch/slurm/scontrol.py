@@ -9,7 +9,7 @@ import socket
 import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor
-from typing import Dict, List, MutableMapping, NamedTuple, Optional, Sequence, Tuple
+from typing import Dict, FrozenSet, List, MutableMapping, NamedTuple, Optional, Sequence, Tuple
 
 
 class JobState(NamedTuple):
@@ -33,6 +33,18 @@ def number_after(name: str, shown: str, default: int) -> int:
     """Return the value of ``NAME=NUMBER`` in the output of scontrol."""
     found = re.search(name + r" *= *(\d+)", shown)
     return int(found[1]) if found else default
+
+
+def seconds_left(job: str) -> Optional[float]:
+    """Return the seconds until a job's time limit, or None if Slurm does not tell."""
+    shown = try_call("scontrol", "--oneliner", "show", "job", job) or ""
+    if "TimeLimit=UNLIMITED" in shown:
+        return float("inf")
+    times = {}
+    for name, *parts in re.findall(r"\b(RunTime|TimeLimit)=(?:(\d+)-)?(\d+):(\d+):(\d+)", shown):
+        days, hours, minutes, seconds = (int(part or 0) for part in parts)
+        times[name] = ((days * 24 + hours) * 60 + minutes) * 60 + seconds
+    return times["TimeLimit"] - times["RunTime"] if len(times) == 2 else None
 
 
 def find_version(config: str) -> Optional[Tuple[int, int]]:
@@ -91,6 +103,76 @@ def is_near_requeue_limit(restarts: int) -> bool:
 def expand_nodes(nodes: str) -> List[str]:
     """Return the names in a node list such as ``n[1-3]``."""
     return (call("scontrol", "show", "hostnames", nodes) or "").split()
+
+
+def down_nodes(nodes: str) -> List[str]:
+    """Return those of some nodes that Slurm has marked down."""
+    options = ("--noheader", "--Node", f"--nodes={nodes}", "--states=down", "--format=%N")
+    return (try_call("sinfo", *options) or "").split()
+
+
+class _Node(NamedTuple):
+    """What a job may require of a node."""
+
+    features: FrozenSet[str]
+    gres: str
+    cpus: int
+    memory: int
+
+    def can_replace(self, other: "_Node") -> bool:
+        """Return whether whatever runs on another node also fits on this one."""
+        is_as_large = self.cpus >= other.cpus and self.memory >= other.memory
+        has_gres = other.gres in (self.gres, "(null)")
+        return is_as_large and has_gres and self.features >= other.features
+
+
+def dispensable_nodes(
+    job: str, nodes: Sequence[str], allocated: Sequence[str], excluded: Sequence[str]
+) -> List[str]:
+    """Return as many of some nodes as a job can do without.
+
+    Slurm checks an exclude list at submission. It accepts any update, and then holds the job for
+    good. So enough nodes must remain that are at least the equal of one that the job has now.
+
+    Args:
+        job: The job's ID.
+        nodes: The nodes to avoid, the most important first.
+        allocated: The job's nodes.
+        excluded: The nodes that it excludes already.
+    """
+    shown = try_call("scontrol", "--oneliner", "show", "job", job) or ""
+    fields = dict(re.findall(r"\b(Partition|ReqNodeList|Features|Reservation)=([^(\s]\S*)", shown))
+    required = expand_nodes(fields["ReqNodeList"]) if "ReqNodeList" in fields else []
+    nodes = [name for name in nodes if name not in required]
+    known = _describe_nodes(fields.get("Partition", ""), fields.get("Features", ""))
+    if not set(allocated) <= set(known):  # Slurm does not tell, or the job spans partitions.
+        return nodes
+    kinds = {known[name] for name in allocated}
+    left = {name for name, node in known.items() if any(map(node.can_replace, kinds))}
+    left -= set(excluded)
+    if "Reservation" in fields:
+        reservation = try_call("scontrol", "show", "reservation", fields["Reservation"]) or ""
+        for reserved in re.findall(r"\bNodes=([^(\s]\S*)", reservation):
+            left &= set(expand_nodes(reserved))
+    found = []
+    for name in nodes:
+        if name not in left or len(left) > len(allocated):
+            left.discard(name)
+            found.append(name)
+    return found
+
+
+def _describe_nodes(partitions: str, constraint: str) -> Dict[str, _Node]:
+    """Return the nodes of some partitions, with those features that a constraint names."""
+    named = frozenset(re.findall(r"[\w.=-]+", constraint))
+    options = ("--all", "--noheader", "--Node", f"--partition={partitions}")
+    found = {}
+    for line in (try_call("sinfo", *options, "--format=%N|%f|%G|%c|%m") or "").splitlines():
+        name, features, gres, cpus, memory = (line.split("|") + [""] * 4)[:5]
+        cores, size = (int(text) if text.isdecimal() else 0 for text in (cpus, memory))
+        gres = re.sub(r"\(S:[^)]*\)", "", gres)  # The sockets to which the devices are attached.
+        found[name] = _Node(named.intersection(features.split(",")), gres, cores, size)
+    return found
 
 
 def slurm_names(hosts: Sequence[str], *options: str) -> Dict[str, str]:

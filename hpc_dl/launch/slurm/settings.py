@@ -80,6 +80,8 @@ class Settings:
         job_name: Name of the job in Slurm. Defaults to the name of the run directory.
         hang_timeout: Seconds without progress after which a hung job is ended and restarted; 0
             disables it.
+        step_timeout: Seconds without a step, batch or collective after which a job is ended and
+            restarted, however busy it looks; 0 disables it.
         allreduce_bandwidth: Expected bus bandwidth of an all-reduce between two full nodes, in
             GB/s. The preflight warns below half of it, and ends the job below a tenth.
         nccl_net: Network that NCCL must use between nodes instead of falling back to TCP, such as
@@ -149,6 +151,7 @@ class Settings:
     shell_per: ShellPer = ""
     fabric: Fabric = ""
     gpu_vendor: GpuVendor = ""
+    step_timeout: int = 0
 
 
 class Appended(tuple[str, ...]):

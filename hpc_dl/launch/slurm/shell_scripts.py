@@ -147,8 +147,6 @@ def shell_command(command: Sequence[str], settings: Settings, template: str) -> 
         OptionError: A setting or the template cannot apply to the script.
     """
     per = settings.shell_per
-    if settings.hang_timeout:
-        raise OptionError("--hang-timeout cannot watch a shell script; submit the Python script")
     if template in ("elastic", "server"):
         raise OptionError(f"the template {template!r} needs a Python script, not {command[0]}")
     if per != "rank" and (settings.stage_data or settings.stage_env):

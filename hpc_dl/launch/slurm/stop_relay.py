@@ -1,8 +1,11 @@
 """Pass the request to save on to the programs of a shell script, and to none of their children.
 
 A program gets SIGUSR1 if it handles the signal, and its children are left to it. Any other program,
-such as torchrun, is looked through. srun would signal every process of its step, so this module
-runs on the job's nodes in its place: ``python -m hpc_dl.launch.slurm.stop_relay``.
+such as torchrun, is looked through. Ranks that have attached themselves read the request on their
+own, so above them only a wrapper script's trap or handler gets it.
+
+srun would signal every process of its step, so this module runs on the job's nodes in its place:
+``python -m hpc_dl.launch.slurm.stop_relay [--by-clock]``.
 """
 
 import os
@@ -14,36 +17,51 @@ import sys
 from hpc_dl.core.processes import (
     descendants,
     has_handler,
+    open_files,
     read_proc,
     send_signal,
     signals_in,
     stat_fields,
+    state,
 )
 from hpc_dl.launch.processes import process_environments
+from hpc_dl.launch.rank.outcome import RANK_FILE
 
 #: A shell runs its trap only after the program that it waits for, so that program is signaled too.
 _SHELLS = ("bash", "sh", "dash")
 #: Seconds for the step that signals the programs on other nodes.
 _STEP_TIMEOUT = 30
+#: What that step prints on a node where it has found any.
+_FOUND = "signaled"
 
 
-def relay(shell: int, is_ending: bool) -> bool:
-    """Signal the programs of a shell, and return whether there were any.
+def relay(shell: int, is_ending: bool, by_clock: bool = False, has_ranks: bool = False) -> bool:
+    """Signal the programs of a shell, and return whether any of them may have got the request.
 
     Args:
         shell: The shell's PID.
         is_ending: Whether Slurm is ending the job. It has then sent SIGTERM to all steps, and
             starts no new one.
+        by_clock: Whether the request comes from the supervisor's clock, and not from a signal.
+        has_ranks: Whether ranks have attached themselves to the job.
     """
-    programs, ignoring = _find_receivers([shell])
+    programs, ignoring = _find_receivers([shell], by_clock)
     sruns = [program for program in programs if _name(program) == "srun"]
     send_signal([x for x in (*programs, *ignoring) if x not in sruns], signal.SIGUSR1)
-    if sruns and not is_ending and not _relay_on_all_nodes():
+    elsewhere = _relay_on_all_nodes(by_clock) if sruns and not is_ending else False
+    if by_clock or has_ranks:
+        return len(programs) > len(sruns) or bool(elsewhere)
+    if elsewhere is None:
         send_signal(sruns, signal.SIGUSR1)
     return bool(programs)
 
 
-def _find_receivers(roots: list[int]) -> tuple[list[int], list[int]]:
+def is_attached_rank(process: int) -> bool:
+    """Return whether a process has attached itself as a rank, or is a fork of one."""
+    return any(RANK_FILE in name for name in open_files(process))
+
+
+def _find_receivers(roots: list[int], by_clock: bool) -> tuple[list[int], list[int]]:
     """Return the outermost processes that take the signal, and those around them that ignore it.
 
     The signal does not harm the latter. A program in ``sigwait`` looks like one of them, because
@@ -55,13 +73,38 @@ def _find_receivers(roots: list[int]) -> tuple[list[int], list[int]]:
             if process in seen:
                 continue
             seen.add(process)
-            if _takes_signal(process):
+            if is_attached_rank(process):
+                seen.update(descendants(process))
+            elif not _takes_signal(process):
+                if _ignores_signal(process):
+                    ignoring.append(process)
+            elif not _is_looked_through(process, by_clock):
                 found.append(process)
                 if _name(process) not in _SHELLS:
                     seen.update(descendants(process))
-            elif signal.SIGUSR1 in signals_in(process, "SigIgn"):
-                ignoring.append(process)
     return found, ignoring
+
+
+def _is_looked_through(program: int, by_clock: bool) -> bool:
+    """Return whether a program that takes the signal must not get it, because it may forward it."""
+    below = descendants(program)
+    ranks = set(filter(is_attached_rank, below))
+    if by_clock:  # The user has not asked for this request, so it must do no harm.
+        return bool(ranks) or any(map(_would_die, below))
+    if not ranks or _name(program) in _SHELLS:
+        return False
+    if not _name(program).startswith("python"):  # It has no code of the user's, as uv has none.
+        return True
+    launchers = [process for process in below if not ranks.isdisjoint(descendants(process))]
+    return any(map(_would_die, launchers))
+
+
+def _would_die(process: int) -> bool:
+    return not (_takes_signal(process) or _ignores_signal(process) or state(process) in "XZ")
+
+
+def _ignores_signal(process: int) -> bool:
+    return signal.SIGUSR1 in signals_in(process, "SigIgn")
 
 
 def _takes_signal(process: int) -> bool:
@@ -80,23 +123,30 @@ def _name(process: int) -> str:
         return ""
 
 
-def _relay_on_all_nodes() -> bool:
-    """Run `main` on each node of the job, and return whether that has succeeded."""
+def _relay_on_all_nodes(by_clock: bool) -> bool | None:
+    """Run `main` on each node; return whether it has found programs, or None if it has failed."""
     nodes = os.environ.get("SLURM_JOB_NUM_NODES", "1")
     command = [
         *("srun", "--overlap", "--mpi=none", "--quiet"),
         *(f"--nodes={nodes}", f"--ntasks={nodes}", "--ntasks-per-node=1"),
         *(sys.executable, "-P", "-m", "hpc_dl.launch.slurm.stop_relay"),
     ]
+    if by_clock:
+        command.append("--by-clock")
     # A binding for the script's tasks need not fit one task on each node.
     environment = {name: value for name, value in os.environ.items() if "CPU_BIND" not in name}
     try:
         done = subprocess.run(
-            command, env=environment, stdin=subprocess.DEVNULL, timeout=_STEP_TIMEOUT, check=False
+            command,
+            env=environment,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            timeout=_STEP_TIMEOUT,
+            check=False,
         )
     except (OSError, subprocess.TimeoutExpired):
-        return False
-    return done.returncode == 0
+        return None
+    return None if done.returncode else _FOUND.encode() in done.stdout
 
 
 def _children_of_steps(job: str, own_step: str) -> list[int]:
@@ -122,8 +172,11 @@ def main() -> None:
     ]
     # A task may have replaced its environment, as Apptainer and setproctitle do. Its daemon alone
     # does not suffice either, because some sites hide the processes of other users.
-    programs, ignoring = _find_receivers([*tasks, *_children_of_steps(job, own_step)])
+    roots = [*tasks, *_children_of_steps(job, own_step)]
+    programs, ignoring = _find_receivers(roots, by_clock="--by-clock" in sys.argv)
     send_signal([*programs, *ignoring], signal.SIGUSR1)
+    if programs:
+        print(_FOUND)
 
 
 if __name__ == "__main__":

@@ -23,7 +23,7 @@ import time
 from contextlib import suppress
 from pathlib import Path
 from types import ModuleType
-from typing import Any, Dict, List, Mapping, MutableMapping, Optional, Sequence
+from typing import Any, Dict, List, MutableMapping, Optional, Sequence
 
 if not __package__:
     # The package's own __init__.py needs a newer Python, so an empty package takes its place. The
@@ -36,15 +36,19 @@ if not __package__:
 
 from hpc_dl.core import run_files
 from hpc_dl.core.run_files import ENDING, EXCLUDED, MARKS, NODES, OUTCOME, RESTARTS, SAVES, SLOW
+from hpc_dl.core.verdict import VerdictListener
 from hpc_dl.launch.ports import free_port
 from hpc_dl.launch.restarts.diagnosis import (
     CHECK_TIMEOUT,
     SEARCH_INCOMPLETE,
+    Crash,
     Evidence,
     Facts,
     Failure,
     classify,
     describe_exclusions,
+    explain_abort,
+    explain_failed_launch,
     explain_failure,
     find_crash,
     find_faulty_nodes,
@@ -52,11 +56,10 @@ from hpc_dl.launch.restarts.diagnosis import (
 )
 from hpc_dl.launch.restarts.ending import (
     CANCEL,
-    DEVICE_ERROR,
     FINISHED,
-    HANG,
     OUT_OF_MEMORY,
     PREEMPTION,
+    RECOVERABLE,
     SIGNAL,
     STOPPED,
     TIME_LIMIT,
@@ -78,11 +81,14 @@ from hpc_dl.launch.restarts.policy import (
 from hpc_dl.launch.slurm.scontrol import (
     JobState,
     call,
+    dispensable_nodes,
+    down_nodes,
     expand_nodes,
     find_lost_nodes,
     is_near_requeue_limit,
     job_state,
     node_failure_timeout,
+    seconds_left,
     slurm_names,
     slurm_requeues,
     try_call,
@@ -91,6 +97,7 @@ from hpc_dl.launch.slurm.scontrol import (
 #: The files of the package that this program imports.
 MODULES = (
     "core/run_files.py",
+    "core/verdict.py",
     "launch/ports.py",
     "launch/restarts/diagnosis.py",
     "launch/restarts/ending.py",
@@ -104,6 +111,8 @@ LOG, LOG_BYTES = "/proc/self/fd/2", 1 << 22
 CHECK_DEVICES = "HPC_DL_CHECK_DEVICES"
 #: Seconds for the ranks of a hung job to exit.
 KILL_TIMEOUT = 120.0
+#: Without ``exec``, the job is requeued this many seconds before its time limit at the latest.
+LAST_SECONDS = 3.0
 SIGNALS = (signal.SIGUSR1, signal.SIGTERM, signal.SIGCHLD)
 STOP_FILE = os.path.join(MARKS, run_files.STOP)
 CANCEL_FILE = os.path.join(MARKS, run_files.CANCEL)
@@ -126,12 +135,20 @@ class Supervisor:
         parts = ("SLURM_JOB_NODELIST", "SLURM_JOB_NODELIST_HET_GROUP_1")
         self.nodes = ",".join(environ[name] for name in parts if environ.get(name))
         self.signalled = self.requeued = False
-        self.has_lost_node = False
+        self.lost_nodes: List[str] = []
+        self.time_limit: float = options.time_limit
+        self.has_asked_by_clock = False
+        self.is_out_of_time = False
         self.has_postponed = False
         """Whether a warning has arrived that is due at ``--earliest-stop``."""
         self.is_stuck = False
         """Whether the ranks of a hung job have outlived their kill, and so still hold its nodes."""
         self.evidence, self.log_offset = Evidence(options.run), 0
+        self.verdict: Optional[VerdictListener] = None
+        """Hears of a hang even if the run directory cannot be written."""
+        # Behind a pipe, the output is read from the batch script's, which `supervise` has linked.
+        logs = (LOG, *(os.path.join(options.run, name) for name in ("job.err", "job.log")))
+        self.log_path = next(filter(os.path.isfile, logs), LOG)
         self.ending: Optional[Ending] = None
         """The verdict on the last start of the job script, which `record_ending` stores."""
 
@@ -294,34 +311,48 @@ class Supervisor:
             os.mkdir(self.path(MARKS))
         self.append(STOP_FILE)  # While it is empty, the job script signals the ranks itself.
         self.append(CANCEL_FILE)
-        self.evidence, self.log_offset = Evidence(self.options.run), file_size(LOG)
-        script = self.start_script({})
+        self.evidence, self.log_offset = Evidence(self.options.run), file_size(self.log_path)
+        self.has_asked_by_clock = False
+        if self.verdict is not None:
+            self.verdict.close()
+        self.verdict = VerdictListener()
+        script = self.start_script(self.verdict.variables)
         deadline = failed_at = float("inf")
         has_warned = False
         while True:
             if self.has_postponed and time.time() >= self.options.earliest_stop:
                 self.has_postponed = False
                 os.kill(os.getpid(), signal.SIGUSR1)
-            waited = signal.sigtimedwait(SIGNALS, KILL_TIMEOUT / 8)
+            if self.options.in_shell and not self.signalled and self.is_cancelled():
+                os.kill(os.getpid(), signal.SIGUSR1)  # Slurm's signal would have killed the shell.
+            self.follow_clock()
+            if self.is_out_of_time:
+                return None
+            pause = min(KILL_TIMEOUT / 8, max(0.0, self.next_alarm() - time.time()))
+            waited = signal.sigtimedwait(SIGNALS, pause)
             # If this process was suspended past the timeout, CPython returns uninitialized memory.
             if waited is None or waited.si_signo not in SIGNALS:
                 if self.signalled and not has_warned and run_files.UNHANDLED in self.marks():
                     has_warned = True
                     write(
                         "when it was asked to save, rank 0 had no Checkpointer or handler for "
-                        "SIGUSR1. Its child processes, such as those of mp.spawn, get no request"
+                        "SIGUSR1"
                     )
-                # srun and mpirun may wait forever for a node that is cut off.
-                if time.monotonic() > deadline:
-                    self.is_stuck = True
-                    script.kill()
-                elif self.evidence.hang():
+                if self.hang():
                     deadline = min(deadline, time.monotonic() + KILL_TIMEOUT)
-                elif self.options.elastic and "SLURM_STEPMGR" in self.environ:
+                    # srun and mpirun may wait forever for a node that is cut off.
+                    if time.monotonic() > deadline:
+                        self.is_stuck = True
+                        script.kill()
+                    continue
+                deadline = float("inf")
+                if self.options.elastic and "SLURM_STEPMGR" in self.environ:
                     self.end_step_on_failed_nodes(script.pid)
                 elif os.path.lexists(self.path(run_files.FAILURE)):
                     failed_at = min(failed_at, time.monotonic())
                     self.end_stuck_mpirun(script.pid, time.monotonic() - failed_at)
+                else:  # A new training has removed the record.
+                    failed_at = float("inf")
                 continue
             received = waited.si_signo
             if received == signal.SIGCHLD:
@@ -346,6 +377,35 @@ class Supervisor:
                     # save completes.
                     self.requeued = call("scontrol", "requeue", self.job) is not None
 
+    def next_alarm(self) -> float:
+        """Return the Unix time at which `follow_clock` next has something to do."""
+        if not (self.has_asked_by_clock or self.signalled):
+            return self.time_limit - float(self.options.warn_seconds)
+        return self.time_limit - LAST_SECONDS if self.options.in_shell else float("inf")
+
+    def follow_clock(self) -> None:
+        """Ask for the save in a job that gets no warning, and give up waiting for it in time.
+
+        At the limit, Slurm kills the batch script's shell, and the supervisor with it.
+        """
+        if time.time() < self.next_alarm():
+            return
+        left = seconds_left(self.job)  # The limit may have been extended, or the job suspended.
+        if left is not None and time.time() + left > self.time_limit + 5:
+            self.time_limit = time.time() + left
+        elif self.has_asked_by_clock or self.signalled:
+            self.is_out_of_time = True
+        else:
+            self.has_asked_by_clock = True
+            self.append(STOP_FILE, f"{run_files.BY_CLOCK} {time.time():.3f}")
+
+    def hang(self) -> Optional[Failure]:
+        """Return the hang for which the ranks were killed, unless torchrun has restarted them."""
+        relaunched = 0.0
+        with suppress(ValueError):
+            relaunched = float(self.read(os.path.join(MARKS, run_files.RELAUNCHED)))
+        return self.evidence.hang(relaunched, self.verdict.poll() if self.verdict else None)
+
     def is_early_warning(self) -> bool:
         """Return whether a stop request precedes ``--earliest-stop``, and can wait until then."""
         if time.time() >= self.options.earliest_stop:
@@ -361,8 +421,7 @@ class Supervisor:
             script: The PID of the job script.
             waited: The seconds since the failure.
         """
-        first = (read_lines(self.path(run_files.ERROR)) or [{}])[0]
-        is_overdue = waited > first.get("shutdown", 0) + KILL_TIMEOUT
+        is_overdue = waited > self.first_error().get("shutdown", 0) + KILL_TIMEOUT
         kill = ("pkill", "-KILL", "-P", str(script), "-x", "mpirun|prterun")
         if is_overdue and try_call(*kill) is not None:
             write(f"killed mpirun, which was still running {waited:.0f} s after a rank had failed")
@@ -414,7 +473,7 @@ class Supervisor:
             # The warning could not be postponed, and would stop every start this early.
             message = f"{ending.message}; not requeued, because --signal leaves no time to train"
             ending = ending._replace(message=message, is_final=True)
-        if facts.failure and ending.cause in (HANG, DEVICE_ERROR) and not ending.is_final:
+        if facts.failure and ending.cause in RECOVERABLE and not ending.is_final:
             decision = self.recover(facts.failure, ending, restarts)
         else:
             decision = decide(ending, restarts)
@@ -445,9 +504,14 @@ class Supervisor:
     def gather_facts(self, exit_code: Optional[int]) -> Facts:
         """Collect what the ranks, the monitor, the log and Slurm know about the script's end."""
         outcome, marks = self.read(OUTCOME).strip(), self.marks()
+        has_ranks = run_files.ATTACHED in marks
+        has_stopped = run_files.STOPPED in marks
+        if has_ranks and (has_stopped or run_files.ASKED in marks):
+            # The command itself may have signaled its ranks, as `timeout` and torchrun do.
+            has_stopped = bool(self.stop_request(job_state(self.job)))
         if outcome in ("", "finished", "stopped") and run_files.SAVED in marks:
             outcome = "saved"  # by a program of a shell script, which may exit with any code
-        elif outcome in ("", "finished") and run_files.STOPPED in marks:
+        elif outcome in ("", "finished") and has_stopped:
             outcome = "stopped"
         elif not outcome and run_files.BY_SRUN in marks:
             outcome = "started"
@@ -457,7 +521,9 @@ class Supervisor:
             if state.preempted or state.ending:
                 return Facts(exit_code, "stopped", request=self.stop_request(state))
         if exit_code == 0 and outcome == "finished":
-            return Facts(exit_code, outcome)
+            if not self.has_hidden_failure(marks):
+                return Facts(exit_code, outcome)
+            outcome = ""
         refusal = self.evidence.saves("refused")
         diverged = os.path.join(self.options.run, "diverged.json")
         if modified(diverged) >= modified(self.path(NODES)) > 0:
@@ -473,23 +539,19 @@ class Supervisor:
         facts = Facts(exit_code, outcome, self.ran_to_end(), self.stop_request(state))
         facts = facts._replace(from_scratch=self.evidence.saves("from scratch"))
         is_explained = outcome.partition(" ")[0] in ("saved", "requeue")
-        is_explained |= outcome == "stopped" and self.signalled
+        is_explained |= outcome == "stopped" and bool(facts.request)
         # When Slurm terminates ranks, others may fail merely because their peers are gone.
         is_explained |= state.ending or state.preempted or facts.request == CANCEL
         if is_explained or exit_code is None:
             return facts
-        log = read_text(LOG, max(self.log_offset, file_size(LOG) - LOG_BYTES))
-        first = (read_lines(self.path(run_files.ERROR)) or [{}])[0]
-        code = 0
-        with suppress(OSError, ValueError):
-            code = int(os.readlink(self.path(run_files.FAILURE)))
-        crash = find_crash(code, first, log)
+        log = self.read_log()
+        crash = self.first_crash(log)
         if exit_code == os.EX_TEMPFAIL:
             if outcome != "stopped" or crash is None or crash.is_indirect:
                 return facts
             # srun has signaled the ranks because one had failed, and returns the highest code.
             facts = facts._replace(exit_code=crash.code)
-        failure = self.find_failure(first, log)
+        failure = self.find_failure(crash, log)
         if failure is not None and failure.cause != OUT_OF_MEMORY:
             # Close to the time limit, the job is requeued anyway, and cannot check its nodes.
             return facts if self.signalled else facts._replace(failure=failure)
@@ -499,24 +561,62 @@ class Supervisor:
             self.append(EXCLUDED, *lost)
         return facts._replace(crash=crash, failure=failure, lost_nodes=lost)
 
+    def has_hidden_failure(self, marks: Sequence[str]) -> bool:
+        """Return whether a command that has exited with 0 needs another start, or was refused.
+
+        A wrapper's last command may hide the exit code of its ranks, and srun returns 0 for some
+        steps that it could not launch. An error of the script is the wrapper's to ignore.
+        """
+        if run_files.ATTACHED not in marks:
+            if self.ran_to_end():
+                return False
+            log = self.read_log()
+            is_last_word = log.rstrip().rpartition("\n")[2].startswith("srun: error:")
+            return is_last_word and explain_failed_launch(log) is not None
+        if self.evidence.saves("refused") or self.hang():
+            return True
+        if run_files.TRAINING not in marks and not self.first_error():
+            return False
+        log = self.read_log()
+        failure = self.find_failure(self.first_crash(log), log)
+        return failure is not None and failure.cause in RECOVERABLE
+
+    def read_log(self) -> str:
+        """Return the end of this start's output."""
+        return read_text(self.log_path, max(self.log_offset, file_size(self.log_path) - LOG_BYTES))
+
+    def first_error(self) -> Dict[str, Any]:
+        """Return the report of the first rank that has failed, which is empty if there is none."""
+        return (read_lines(self.path(run_files.ERROR)) or [{}])[0]
+
+    def first_crash(self, log: str) -> Optional[Crash]:
+        """Return the first failure of a rank, according to its own record or to the log."""
+        code = 0
+        with suppress(OSError, ValueError):
+            code = int(os.readlink(self.path(run_files.FAILURE)))
+        return find_crash(code, self.first_error(), log)
+
     def find_lost_nodes(self) -> List[str]:
         """Return the job's nodes that have stopped responding."""
         # An elastic job's allocation still includes the nodes that failed earlier.
         known = self.read(EXCLUDED).split() if self.options.elastic else []
-        lost = find_lost_nodes(self.nodes, known)
-        self.has_lost_node = bool(lost)
-        return lost
+        self.lost_nodes = find_lost_nodes(self.nodes, known)
+        return self.lost_nodes
 
     def stop_request(self, state: JobState) -> str:
         """Return why the job was asked to stop, or an empty string if it was not."""
         if self.is_cancelled():
             return CANCEL
-        if state.timed_out:
+        if state.timed_out or self.is_out_of_time:
             return TIME_LIMIT
         if state.preempted or self.requeued:
             return PREEMPTION
         if state.ending:  # `scontrol requeue` ends a start, too.
             return CANCEL if state.restarts <= self.start else PREEMPTION
+        # The clock's request counts only if a script has taken it.
+        answers = {run_files.ASKED, run_files.SAVED, run_files.STOPPED}
+        if self.has_asked_by_clock and not answers.isdisjoint(self.marks()):
+            return TIME_LIMIT
         return SIGNAL if self.signalled else ""
 
     def is_cancelled(self) -> bool:
@@ -532,15 +632,35 @@ class Supervisor:
 
     def ran_to_end(self) -> bool:
         """Return whether every rank has left its mark, ``RANK-of-SIZE``, at the script's end."""
-        parts = (name.partition(run_files.RANK_OF_SIZE) for name in self.marks())
+        marks = self.marks()
+        unfinished = {run_files.SAVED, run_files.STOPPED, run_files.TRAINING}
+        if run_files.ATTACHED in marks and not unfinished.isdisjoint(marks):
+            return False  # The workers have only run a launcher, and its ranks have not finished.
+        parts = (name.partition(run_files.RANK_OF_SIZE) for name in marks)
         sizes = [size for _, _, size in parts if size]
         return bool(sizes) and sizes[0] == str(len(sizes))
 
-    def find_failure(self, first: Mapping[str, Any], log: str) -> Optional[Failure]:
-        """Return the hang, device error or out-of-memory kill that has ended the script, if any."""
+    def find_failure(self, crash: Optional[Crash], log: str) -> Optional[Failure]:
+        """Return what has ended the script, unless that is an error of its own or unknown."""
+        first = self.first_error()
         error, node, rank = first.get("error", ""), first.get("node", ""), first.get("rank")
         oom_kill = self.evidence.oom_kill() or slurm_oom_kill(log)
-        return self.evidence.hang() or explain_failure(error, log, oom_kill, node, rank)
+        failure = self.hang() or explain_failure(error, log, oom_kill, node, rank)
+        if failure is not None:
+            return failure
+        if not error:
+            failure = explain_failed_launch(log)
+        abort = explain_abort(crash or Crash(0), error, log)
+        if failure is None and abort is not None and not self.has_left_script(abort.rank):
+            failure = abort if self.evidence.has_progress(modified(self.path(NODES))) else None
+        return failure
+
+    def has_left_script(self, rank: Optional[int]) -> bool:
+        """Return whether a rank, or the rank 0 that has attached itself, is past its script."""
+        marks = self.marks()
+        if run_files.ATTACHED in marks:
+            return run_files.TRAINING not in marks
+        return any(name.startswith(f"{rank}{run_files.RANK_OF_SIZE}") for name in marks)
 
     def check_nodes(self) -> Dict[str, str]:
         """Return the nodes that are unreachable or have an unhealthy device, with the problem."""
@@ -630,18 +750,32 @@ class Supervisor:
         if is_pending:
             self.exclude_failed_nodes(self.job)
         self.end_staging(keep=True)
+        if self.options.in_shell and not state.ending:
+            self.hold_shell()
         return os.EX_TEMPFAIL
+
+    def hold_shell(self) -> None:
+        """Wait until Slurm ends this start, so that the batch script's later lines do not run."""
+        while signal.sigtimedwait([signal.SIGTERM], KILL_TIMEOUT / 2) is None:
+            state = job_state(self.job)
+            if not (state.ending or state.preempted):
+                return
+        time.sleep(1)  # Slurm signals the processes one by one.
 
     def wait_for_node_failure(self, reason: str) -> None:
         """Let Slurm end this start if it has lost a node; see `node_failure_timeout`."""
         has_gpus = "SLURM_JOB_GPUS" in self.environ or "SLURM_GPUS_ON_NODE" in self.environ
         # Slurm does not end an elastic job for a failed node.
-        if not (self.has_lost_node and has_gpus) or self.options.elastic:
+        if not (self.lost_nodes and has_gpus) or self.options.elastic:
             return
         timeout = node_failure_timeout()
         if timeout and not job_state(self.job).ending:
             self.log(f"{reason}; waiting for Slurm to mark the node down")
-            signal.sigtimedwait([signal.SIGTERM], timeout)
+            end = time.monotonic() + timeout
+            # With --no-kill, Slurm marks the node down and lets the job go on.
+            while time.monotonic() < end and not signal.sigtimedwait([signal.SIGTERM], 5):
+                if set(self.lost_nodes) <= set(down_nodes(",".join(self.lost_nodes))):
+                    return
 
     def end(self, exit_code: int, reason: str) -> int:
         """End the job, and release the run directory; return the exit code."""
@@ -708,8 +842,16 @@ class Supervisor:
         return sorted(set(self.read(EXCLUDED).split() + self.read(SLOW).split()))
 
     def exclude_failed_nodes(self, jobs: str) -> None:
-        """Add this run's failed and straggling nodes to the exclude list of ``jobs``."""
-        nodes = self.avoided_nodes()
+        """Add the failed and straggling nodes that the run can spare to the jobs' exclude list."""
+        failed = self.read(EXCLUDED).split()
+        avoided = sorted(self.avoided_nodes(), key=lambda name: name not in failed)
+        if not avoided:
+            return
+        earlier = expand_nodes(self.options.exclude) if self.options.exclude else []
+        nodes = dispensable_nodes(self.job, avoided, expand_nodes(self.nodes), earlier)
+        needed = ", ".join(name for name in avoided if name not in nodes)
+        if needed:
+            write(f"not excluding {needed}, because the job might then never find enough nodes")
         if nodes:
             listed = ",".join([*filter(None, [self.options.exclude]), *nodes])
             update = ("scontrol", "update", f"JobId={jobs}", f"ExcNodeList={listed}")
@@ -757,6 +899,10 @@ def create(arguments: Sequence[str]) -> Supervisor:
     parser.add_argument("--restarts", type=int, default=100)
     for name in ("--after-errors", "--chain", "--elastic", "--no-requeue", "--own-script"):
         parser.add_argument(name, action="store_true")
+    parser.add_argument("--in-shell", action="store_true", help="the batch script's shell lives on")
+    # The job gets no warning from Slurm.
+    parser.add_argument("--time-limit", type=float, default=float("inf"), metavar="UNIX_TIME")
+    parser.add_argument("--warn-seconds", type=float, default=0.0)
     parser.add_argument("--exclude")
     parser.add_argument("--earliest-stop", type=float, default=0.0, metavar="UNIX_TIME")
     parser.add_argument("run")
@@ -764,6 +910,9 @@ def create(arguments: Sequence[str]) -> Supervisor:
     options = parser.parse_args(arguments)
     outcome = os.path.join(options.run, "slurm", OUTCOME)
     environ = dict(os.environ, HPC_DL_RUN_DIR=options.run, HPC_DL_OUTCOME=outcome)
+    environ["HPC_DL_SUPERVISED_JOB"] = environ["SLURM_JOB_ID"]
+    # On SIGTERM, torchrun would kill a rank that is saving after 30 s. Slurm has its own limit.
+    environ.setdefault("TORCH_ELASTIC_SHUTDOWN_TIMEOUT", "3600")
     return Supervisor(options, environ)
 
 

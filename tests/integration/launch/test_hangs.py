@@ -6,6 +6,7 @@ import re
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -13,6 +14,7 @@ import pytest
 from launches import TIMEOUT, WAIT_FOR_GO, Launch, Outcome, Start, gone, lend_hosts, pids_of
 from waiting import wait_until
 
+from hpc_dl.core import processes
 from hpc_dl.health.detector import MIN_TIMEOUT
 from hpc_dl.health.records import Hang, append_hang, read_hangs
 from hpc_dl.health.restarts import read_restarts
@@ -244,6 +246,159 @@ time.sleep(4 if "HPC_DL_STARTED_BEFORE" in os.environ else 1000)"""
     assert sorted(os.listdir()) == ["my jobs", "own"]
     assert [hang.state for hang in read_hangs(Path("own"))] == ["ended", "ended"]
     assert [(one.cause, one.action) for one in read_restarts(Path("own"))] == [("hang", "restart")]
+
+
+#: Prints for ever, which counts as activity.
+RETRY = "while True: print('retrying', flush=True); time.sleep(0.2)"
+#: Without a framework, the steps that start the step timeout are counted by hand.
+STEPS = PLAIN.replace("probe.progress()", "probe.observed.steps += 1")
+STEP_LIMIT = ("--step-timeout", MIN_TIMEOUT, "--max-restarts", 0)
+BUSY_LINE = r"rank 1 on \S+ has been busy for \d+ s, now at a script.py:7; 1 rank waits in all"
+
+
+def test_the_step_timeout_restarts_a_busy_job_even_if_no_file_can_be_written(
+    launch: Launch,
+) -> None:
+    Path("r").mkdir()
+    Path("r/health").touch()
+    fault = RETRY.replace("True", "'HPC_DL_STARTED_BEFORE' not in os.environ", 1)
+    done = launch(STEPS.format(fault=fault), options=("--run-dir", "r", *STEP_LIMIT[:2]))
+    assert done.code == 0, done.err
+    assert "cannot write the diagnosis" in done.err
+    assert re.search(f"the job hung: {BUSY_LINE}.* terminated \\(--step-timeout\\)", done.err)
+    assert [(one.cause, one.rank) for one in read_restarts(Path("r"))] == [("hang", 1)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["hosts", "elastic", "servers"])
+def test_the_verdict_reaches_every_kind_of_launch(
+    launch: Launch, kind: str, request: pytest.FixtureRequest
+) -> None:
+    Path("r").mkdir()
+    Path("r/health").touch()
+    options = ["--elastic", "1:2"] if kind == "elastic" else ["--servers", "1"]
+    if kind == "hosts":
+        given = request.getfixturevalue("three").mpirun_options()
+        place = given.index("--host")
+        options = [f"--mpirun-arg={word}" for word in given[:place] + given[place + 2 :]]
+        options += ["--hosts", "h1,h2"]
+    text = "from hpc_dl import world\nworld.init_framework()\ntime.sleep(1000)"
+    done = launch(text, options=("--run-dir", "r", *ENDS_LATER, *options))
+    assert done.code == 70, done.err
+    assert [one.cause for one in read_restarts(Path("r"))] == ["hang"]
+
+
+@pytest.mark.slow
+def test_progress_and_the_start_do_not_count_against_the_step_timeout(launch: Launch) -> None:
+    start = "from hpc_dl.health import progress\nfor _ in range(50): progress()\ntime.sleep(9)"
+    work = "for _ in range(9): progress(); time.sleep(1)"
+    done = launch(start + STEPS.format(fault=work), options=STEP_LIMIT)
+    assert (done.code, done.err.count("hpc-dl:")) == (0, 0), done.err
+
+
+@pytest.mark.slow
+def test_a_suspension_does_not_count_against_the_step_timeout(start: Start) -> None:
+    """Without cgroups, Slurm stops the ranks but not their monitor."""
+    text = f"""
+from hpc_dl.health import probe
+probe.observed.steps += 1
+time.sleep(2)
+print(os.getpid(), flush=True)
+{WAIT_FOR_GO}
+time.sleep(4)"""
+    job = start(text, options=("--step-timeout", 10, "--max-restarts", 0))
+    ranks = pids_of(job)
+    processes.send_signal(ranks, signal.SIGSTOP)
+    time.sleep(7)
+    Path("my jobs/go").touch()
+    processes.send_signal(ranks, signal.SIGCONT)
+    _, errors = job.communicate(timeout=TIMEOUT)
+    assert job.returncode == 0, errors
+
+
+@pytest.mark.slow
+def test_a_rank_that_reads_batches_for_ever_is_named_to_ddp(start: Start) -> None:
+    fault = "for _ in torch.utils.data.DataLoader(range(9999)): time.sleep(0.1)"
+    job = start(DDP.format(fault=fault, in_loader=False), options=ENDS_LATER)
+    assert re.search(BUSY_LINE, next(line for line in job.stderr if "hpc-dl:" in line))
+
+
+KERAS = """
+import keras, numpy as np
+import hpc_dl.keras as hvd
+hvd.init()
+class Slow(keras.callbacks.Callback):
+    def on_test_batch_end(self, *_): time.sleep(1)
+    def on_epoch_end(self, *_): print("validated"); retry()
+model = keras.Sequential([keras.Input([4]), keras.layers.Dense(1)])
+model.compile(hvd.DistributedOptimizer(keras.optimizers.SGD()), "mse")
+hvd.broadcast_variables(model.weights, 0)
+data = np.ones((15, 4)), np.ones((15, 1))
+model.fit(*data, 1, 2, verbose=0, validation_data=data, callbacks=[Slow()])
+"""
+TENSORFLOW = """
+import tensorflow as tf
+import hpc_dl.tensorflow as hvd
+hvd.init()
+weight = tf.Variable(1.0)
+@tf.function
+def step(batches):
+    with tf.GradientTape() as tape:
+        loss = weight * next(batches)
+    weight.assign_sub(hvd.DistributedGradientTape(tape).gradient(loss, [weight])[0])
+data = tf.data.Dataset.from_tensor_slices(tf.ones(15))
+batches = iter(data)
+for _ in range(15): step(batches); time.sleep(1)
+for _ in data: time.sleep(1)
+print("validated"); retry(); step(iter(data))
+"""
+COMPILED = """
+import torch
+weight = torch.ones(1, requires_grad=True)
+weight.sum().backward()
+step = torch.compile(torch.optim.SGD([weight], 0.1).step, backend="eager")
+for _ in range(15): step(); time.sleep(1)
+print("validated"); retry()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("text", "ranks", "variable"),
+    [
+        pytest.param(KERAS, 2, "KERAS_BACKEND=tensorflow", id="keras"),
+        pytest.param(KERAS, 1, "TF_USE_LEGACY_KERAS=0", id="keras alone"),
+        pytest.param(TENSORFLOW, 1, "HPC_DL_COMM=auto", id="graph alone"),
+        pytest.param(
+            TENSORFLOW, 2, "HPC_DL_COMM=horovod", id="graph", marks=pytest.mark.needs("horovod")
+        ),
+        pytest.param(COMPILED, 1, "HPC_DL_COMM=auto", id="compiled optimizer"),
+    ],
+)
+def test_the_step_timeout_sees_the_steps_and_batches_of_graphs(
+    launch: Launch, text: str, ranks: int, variable: str
+) -> None:
+    retry = f"def retry():\n    {RETRY.replace('True', f'RANK == {ranks - 1}', 1)}"
+    options = ("--step-timeout", 10, "--max-restarts", 0, "--env", variable)
+    done = launch(retry + text, ranks=ranks, options=options)
+    assert done.code == 70, done.err
+    assert "retrying" in done.out
+    assert re.search(rf"rank {ranks - 1} on \S+ has been busy .* at a script.py:5", done.err)
+
+
+@pytest.mark.slow
+@pytest.mark.needs("horovod")
+def test_the_idle_traffic_of_horovods_thread_is_no_progress(launch: Launch) -> None:
+    text = """
+import torch, hpc_dl.torch as hvd
+hvd.init("horovod")
+hvd.allreduce(torch.ones(2))
+time.sleep(60 * RANK)
+hvd.allreduce(torch.ones(2))"""
+    variables = ["OMPI_MCA_pml=ob1", "OMPI_MCA_btl=tcp,self", "OMPI_MCA_btl_tcp_if_include=lo"]
+    variables += ["OMPI_MCA_mpi_yield_when_idle=0", "HOROVOD_CYCLE_TIME=0.1"]
+    done = launch(text, options=(*ENDS_LATER, *(f"--env={one}" for one in variables)))
+    assert done.code == 70, done.err
 
 
 @pytest.mark.promise("Otherwise it keeps waiting.")

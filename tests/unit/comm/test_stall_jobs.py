@@ -7,7 +7,7 @@ import sys
 import textwrap
 from collections.abc import Callable
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import pytest
 
@@ -264,3 +264,46 @@ def test_bad_number_of_seconds(text: str, monkeypatch: pytest.MonkeyPatch) -> No
     monkeypatch.setenv("HPC_DL_STALL_WARN_SECONDS", text)
     with pytest.raises(OptionError, match=f"HPC_DL_STALL_WARN_SECONDS='{text}'; give a number"):
         run_threads(1, init_framework)
+
+
+CHECK, SHUTDOWN = "HOROVOD_STALL_CHECK_TIME_SECONDS", "HOROVOD_STALL_SHUTDOWN_TIME_SECONDS"
+
+
+@pytest.mark.parametrize(
+    ("variables", "expected"),
+    [
+        ({}, (60, 0)),
+        ({CHECK: "3", SHUTDOWN: "8"}, (3, 8)),
+        ({CHECK: "3", SHUTDOWN: "8", "HPC_DL_AS_HOROVOD": "0"}, (60, 0)),
+        ({SHUTDOWN: "60"}, (60, 60)),
+        ({SHUTDOWN: "59"}, (60, 0)),
+        ({CHECK: "3", SHUTDOWN: "8", "HOROVOD_STALL_CHECK_DISABLE": "1"}, (0, 0)),
+        ({CHECK: "3", SHUTDOWN: "8", "HOROVOD_STALL_CHECK_DISABLE": "true"}, (3, 8)),
+        ({CHECK: "", SHUTDOWN: " 8.9s"}, (1, 8)),
+        ({CHECK: "3", SHUTDOWN: "-8"}, (3, 0)),
+        ({CHECK: "3", SHUTDOWN: "8", "HPC_DL_STALL_ABORT_SECONDS": "0"}, (3, 0)),
+        ({"HOROVOD_STALL_CHECK_DISABLE": "1", "HPC_DL_STALL_WARN_SECONDS": "5"}, (5, 0)),
+    ],
+)
+def test_horovods_variables_follow_its_rules(
+    variables: dict[str, str], expected: tuple[int, int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    from hpc_dl import world
+    from hpc_dl.testing import run_threads
+
+    def limits(comm: Any) -> tuple[float, float]:
+        world.init_framework(comm)
+        world.shutdown()
+        return comm.watchdog.warn_seconds, comm.watchdog.abort_seconds
+
+    for name, value in {"HPC_DL_AS_HOROVOD": "1", **variables}.items():
+        monkeypatch.setenv(name, value)
+    assert run_threads(1, limits) == [expected]
+
+
+def test_horovods_limit_spares_a_rank_that_has_joined(run: Run) -> None:
+    """Horovod scripts call ``join()`` to wait for the validation of rank 0."""
+    join = "world.current().group.join()\n"
+    variables = {"HPC_DL_AS_HOROVOD": "1", CHECK: "1", SHUTDOWN: "2"}
+    outcome = run(f"time.sleep(3)\n{join}time.sleep(1000)", f"{join}comm.barrier()", **variables)
+    assert re.search(r"in barrier.*rank 1 has not.*stall abort", outcome.text), outcome.text

@@ -4,12 +4,16 @@ import itertools
 import os
 import subprocess
 import sys
+import threading
 import time
+from types import SimpleNamespace
 
 import pytest
+from waiting import wait_until
 
 from hpc_dl.core import processes
 from hpc_dl.core.processes import Usage
+from hpc_dl.health import instrumentation
 from hpc_dl.health.activity import Activity, MainThread, UsageSample, take_sample
 
 pytestmark = pytest.mark.system
@@ -101,6 +105,34 @@ def test_descendants_include_grandchildren() -> None:
     with subprocess.Popen([sys.executable, "-S", "-c", code], **pipes) as child:
         grandchild = int(child.stdout.readline())
         assert {child.pid, grandchild} <= set(processes.descendants(os.getpid()))
+
+
+def test_the_traffic_of_horovods_threads_is_no_work() -> None:
+    is_done = threading.Event()
+
+    def negotiate() -> None:
+        with open(os.devnull, "wb", 0) as link:
+            while not is_done.wait(0.001):
+                link.write(bytes(1 << 20))
+
+    class HorovodBasics:
+        def init(self) -> None:
+            thread.start()
+
+    thread = threading.Thread(target=negotiate)
+    name = processes.read_proc("thread-self/comm")
+    instrumentation._name_horovod_threads.apply(SimpleNamespace(HorovodBasics=HorovodBasics))
+    HorovodBasics().init()
+    try:
+        assert processes.read_proc("thread-self/comm") == name
+        (task,) = processes.threads_named(os.getpid(), instrumentation.HOROVOD_THREAD)
+        before = take_sample(os.getpid(), None).process.written
+        first = processes.usage(task)[0].written
+        assert wait_until(lambda: processes.usage(task)[0].written > first + (200 << 20), 60)
+        assert take_sample(os.getpid(), None).process.written < before + (100 << 20)
+    finally:
+        is_done.set()
+        thread.join()
 
 
 def test_serving_the_polls_of_waiting_ranks_is_no_work() -> None:

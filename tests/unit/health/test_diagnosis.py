@@ -40,6 +40,19 @@ def test_the_rank_outside_the_collective_is_blamed(activity: str, remark: str) -
     assert hang.faulty_hosts == (("n1",) if activity == "io" else ())
 
 
+def test_a_rank_whose_gpu_has_not_started_the_collective_is_blamed() -> None:
+    hang = diagnose(job((*WAITS, "", "started"), r3=(*WAITS, "", "scheduled")), 20)
+    assert hang.ranks == (3,)
+    assert "waiting for a GPU that has not reached the collective; 7 ranks wait" in hang.message
+
+
+def test_without_start_events_the_advice_is_to_record_them() -> None:
+    hang = diagnose(job((*WAITS, "", "scheduled")), 20)
+    assert hang.ranks == ()
+    assert "no rank differs" in hang.message
+    assert "TORCH_NCCL_ENABLE_TIMING=1" in hang.message
+
+
 def test_blocked_io_on_several_nodes_blames_no_node() -> None:
     hang = diagnose(job(r1=("io", "a.py:1"), r5=("io", "a.py:1")), 20)
     assert (hang.ranks, hang.faulty_hosts) == ((1, 5), ())

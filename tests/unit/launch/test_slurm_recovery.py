@@ -193,9 +193,14 @@ def hangs(node: str) -> str:
 DEVICE_FAILS = writes("slurm/error", rank=1, node="n2", error=ECC) + "exit 143"
 
 
+def test_the_step_timeout_reaches_the_ranks(job: Job) -> None:
+    is_set = '[ "$HPC_DL_STEP_TIMEOUT" = 70 ] || exit 8; '
+    assert job.start(is_set + ranks("finished"), "train", step_timeout=70)[:2] == (0, "finished")
+
+
 @pytest.mark.parametrize("template", ["train", "chain", "elastic"])
 def test_a_hung_job_restarts_in_its_allocation(job: Job, template: str) -> None:
-    is_set = '[ "$HPC_DL_HANG_TIMEOUT" = 90 ] || exit 8; '
+    is_set = '[ "$HPC_DL_HANG_TIMEOUT" = 90 ] && [ -z "$HPC_DL_STEP_TIMEOUT" ] || exit 8; '
     ended = job.start(starts(is_set + hangs("n2"), ranks("finished")), template, hang_timeout=90)
     assert ended[:2] == (0, "finished")
     assert "check" in ended.calls

@@ -1,0 +1,172 @@
+"""Attach a rank that another program has started to the supervisor of its Slurm job.
+
+A rank is the process that calls ``hvd.init()`` or ``init_process_group()``, whatever lies between
+the batch script and it: a shell, a container, torchrun or ``mp.spawn``. From that call on, it gets
+what the worker module gives the scripts that it runs itself.
+
+One start of a job may run several *trainings*: the stages of a shell script, or the attempts of
+``torchrun --max-restarts``. Only the first is checked for starting over, and the last one decides
+how the start has ended.
+
+``import torch`` loads this module in such a job, so most imports wait until a process attaches.
+"""
+
+import atexit
+import faulthandler
+import functools
+import os
+import signal
+import sys
+import threading
+from contextlib import suppress
+from dataclasses import replace
+from datetime import timedelta
+from pathlib import Path
+from types import TracebackType
+from typing import TYPE_CHECKING, Any
+
+from hpc_dl.core import patches
+from hpc_dl.core.launcher_env import (
+    ATTACH,
+    STARTED_BEFORE,
+    SUPERVISED_JOB,
+    SUPERVISOR,
+    WORKER_PROCESS,
+    RankPlacement,
+    find_place,
+)
+from hpc_dl.core.patching import patch
+from hpc_dl.health import instrumentation
+
+if TYPE_CHECKING:
+    from hpc_dl.launch.rank.outcome import AttachedRecord
+
+#: The newest checkpoint that this process or an ancestor has loaded before it became a rank.
+_LOADED = "HPC_DL_LOADED_CHECKPOINT"
+
+#: The process that has attached itself. A forked child inherits the value.
+_attached = 0
+
+
+@functools.cache
+def prepare() -> None:
+    """Watch for the call with which this process becomes a rank, and for what it loads before."""
+    _attach_with_process_group.install()
+    if STARTED_BEFORE in os.environ:
+        instrumentation.watch_loads(_note_load)
+
+
+def _note_load(event: instrumentation.FileEvent) -> None:
+    if ATTACH in os.environ and event.action == "read" and event.is_checkpoint:
+        os.environ[_LOADED] = max(event.path, os.environ.get(_LOADED, ""), key=_modified)
+
+
+def _modified(path: str) -> float:
+    try:
+        return os.stat(path).st_mtime
+    except OSError:
+        return 0.0
+
+
+@patch(
+    "torch.distributed.distributed_c10d",
+    replaces=["_new_process_group_helper"],
+    feature="the supervision of ranks that another program has started",
+)
+def _attach_with_process_group(c10d: Any) -> None:
+    """Wrap the function that creates every group, once torch knows the rank and the timeout.
+
+    Other modules, such as that of ``init_device_mesh``, import ``init_process_group`` by name.
+    """
+    create = c10d._new_process_group_helper
+
+    @functools.wraps(create)
+    def create_group(size: int, rank: int, *arguments: Any, **options: Any) -> Any:
+        if not c10d.is_initialized():
+            place = find_place()
+            # `mp.spawn` sets no variables, and the MPI backend passes no size.
+            attach(replace(place, rank=rank, size=size) if size > 0 else place)
+        if _attached == os.getpid() and isinstance(timeout := options.get("timeout"), timedelta):
+            from hpc_dl.health.start import respect_timeout
+
+            respect_timeout(timeout)
+        return create(size, rank, *arguments, **options)
+
+    c10d._new_process_group_helper = create_group
+
+
+def attach(place: RankPlacement) -> None:
+    """Give this process the stop requests, the hang detection and the records of a worker.
+
+    Raises:
+        Interrupted: An earlier training of this start has stopped on request.
+    """
+    global _attached
+    # Only the main thread can set up signals. Without that, the process is left to the relay.
+    if ATTACH not in os.environ or threading.current_thread() is not threading.main_thread():
+        return
+    path = Path(os.environ.pop(ATTACH))  # The later children of a rank are no ranks.
+    job = os.environ.get(SUPERVISED_JOB)
+    if os.environ.get("SLURM_JOB_ID", job) != job:  # It has inherited the variable through sbatch.
+        return
+    if os.environ.get(WORKER_PROCESS) == str(os.getpid()):
+        if place.size != find_place().size:  # It has started the other ranks, as Lightning does.
+            instrumentation.observed.rank_and_size = lambda: (place.rank, place.size or 1)
+        return
+    _attached = os.getpid()
+    _set_up(path, place)
+
+
+def _set_up(path: Path, place: RankPlacement) -> None:
+    from hpc_dl.core.stopping.stop_requests import SHELL_IGNORES
+    from hpc_dl.health.start import attach_to_monitor
+    from hpc_dl.launch.rank import lightning, outcome, resume_guard
+
+    if SHELL_IGNORES in os.environ and signal.getsignal(signal.SIGUSR1) is signal.SIG_IGN:
+        signal.signal(signal.SIGUSR1, signal.SIG_DFL)  # Our shell has ignored it, not the user.
+    if not faulthandler.is_enabled():  # Its report tells the supervisor of an abort.
+        with suppress(OSError, RuntimeError):
+            faulthandler.enable(2)
+    record = outcome.AttachedRecord(path, os.environ, place)
+    is_first = record.begin_training()
+    attach_to_monitor(place, os.environ)
+    instrumentation.prevent_ddp_deadlock()
+    lightning.save_lightning_on_request()
+    if place.rank == 0:
+        is_submitted = SUPERVISOR in os.environ
+        resume_guard.install(os.environ, is_submitted, is_first, os.environ.get(_LOADED, ""))
+    _report_ending(record, place)
+
+
+def _report_ending(record: "AttachedRecord", place: RankPlacement) -> None:
+    """Tell the record how the script ends, which no runner of ours is there to see."""
+    from hpc_dl.launch.protocol import ExitReport
+    from hpc_dl.launch.rank import resume_guard
+    from hpc_dl.launch.worker import describe_error, describe_exit
+
+    process = os.getpid()
+    previous = sys.excepthook
+    has_ended = False
+
+    def end(report: ExitReport) -> None:
+        nonlocal has_ended
+        if os.getpid() == process and not has_ended:
+            has_ended = True
+            if record.end_training(report) and place.rank == 0:
+                resume_guard.note_finished_training(os.environ)
+
+    def on_error(
+        kind: type[BaseException], error: BaseException, trace: TracebackType | None
+    ) -> None:
+        end(describe_error(error))
+        previous(kind, error, trace)
+
+    def on_exit(status: object) -> None:
+        # Hydra and `mp.spawn` catch every exception, and call `sys.exit`.
+        report = describe_exit(status, sys.exception())
+        if report.traceback:
+            end(report)
+
+    sys.excepthook = on_error
+    patches.watch_exits(on_exit)
+    atexit.register(end, ExitReport(0))
