@@ -101,7 +101,7 @@ CONFIGURATION = (".yaml", ".yml", ".toml", ".gin", ".ini", ".cfg")
 _MAX_CONFIGURATIONS = 100_000
 _MAX_FRAMES = 200
 #: The name that Horovod's threads are given.
-HOROVOD_THREAD = "hpc_dl.horovod"
+HOROVOD_THREAD = "hpc-dl horovod"
 _PR_SET_NAME, _PR_GET_NAME = 15, 16
 _SAVES = "the timing of checkpoints and their protection from being overwritten"
 

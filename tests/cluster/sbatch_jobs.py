@@ -100,6 +100,57 @@ callbacks = [
 model.fit(x, x.sum(axis=1), batch_size=4, epochs=2, shuffle=False, verbose=0, callbacks=callbacks)
 finish(model.get_weights())
 """
+#: A script that knows nothing of hpc_dl, with its own handler and checkpoint.
+DDP = f"""{TRAINING.replace("from hpc_dl", "# ").replace("world.rank()", "dist.get_rank()")}
+stops = []
+signal.signal(signal.SIGUSR1, lambda *_: stops.append(1))
+import torch, torch.distributed as dist
+if "RANK" not in os.environ:
+    os.environ.update(RANK=os.environ["SLURM_PROCID"], WORLD_SIZE=os.environ["SLURM_NTASKS"])
+dist.init_process_group("gloo")
+torch.manual_seed(0)
+data, model = torch.randn(600, 2, 4, 8), torch.nn.Linear(8, 1)
+optimizer, begin = torch.optim.Adam(model.parameters()), 0
+if os.path.exists("last.pt"):
+    begin, weights, moments = torch.load("last.pt")
+    model.load_state_dict(weights); optimizer.load_state_dict(moments)
+    say(f"resuming after step {{begin}},")
+ddp = torch.nn.parallel.DistributedDataParallel(model)
+def leave():
+    dist.barrier()
+    time.sleep(1)  # Gloo's thread aborts the process if it frees a tensor during Python's shutdown.
+    dist.destroy_process_group(); sys.exit()
+say("ready", start)
+for step in range(begin + 1, 601):
+    x = data[step - 1, dist.get_rank()]
+    optimizer.zero_grad()
+    (ddp(x) - x.sum(1, keepdim=True)).square().mean().backward()
+    optimizer.step()
+    delay()
+    dist.all_reduce(stop := torch.tensor(len(stops)))
+    if (stop or step % 20 == 0) and dist.get_rank() == 0:
+        torch.save([step, model.state_dict(), optimizer.state_dict()], "last.tmp")
+        os.replace("last.tmp", "last.pt")
+    if stop:
+        say(f"saved at step {{step}} on SIGUSR1, {{len(stops)}} time")
+        leave()
+digest = hashlib.sha256(repr(model.weight.tolist()).encode()).hexdigest()
+say("weights", digest, "on 2 ranks over gloo")
+leave()
+"""
+HEADER = """\
+#!/bin/bash
+#SBATCH --job-name=train
+#SBATCH --nodes=2
+#SBATCH --time=01:00:00
+#SBATCH --output=%x-%j.log
+#SBATCH --open-mode=append
+export MASTER_ADDR=$(scontrol show hostnames "$SLURM_JOB_NODELIST" | head -n 1)
+export MASTER_PORT=$((20000 + 10 * SLURM_JOB_ID + ${SLURM_RESTART_COUNT:-0}))
+export OMP_NUM_THREADS=1 GLOO_SOCKET_IFNAME=eth0
+"""
+NODES = "--nnodes 2 --nproc_per_node 1"
+C10D = f"{NODES} --rdzv_id 101 --rdzv_backend c10d --rdzv_endpoint $MASTER_ADDR:$MASTER_PORT"
 
 
 class Job:
@@ -197,3 +248,10 @@ def preempt_all(cluster: Cluster) -> None:
     """Submit a short job of a higher priority that needs every node of the partition."""
     urgent = ("--partition=high", "--nodes=4", "--exclusive", "--output=/dev/null", "--wrap=true")
     cluster.slurm("sbatch", *urgent)
+
+
+def submit(cluster: Cluster, folder: Path, line: str, source: str, *options: str, **more) -> Job:
+    """Submit a script without --signal or `exec`, in which `@` stands for the prefix."""
+    folder.mkdir(exist_ok=True)
+    (folder / "job.sbatch").write_text(HEADER + line.replace("@ ", "hpc-dl supervise ") + "\n")
+    return Job(cluster, folder, folder / "job.sbatch", source, *options, **more)

@@ -64,7 +64,7 @@ SlurmctldPidFile={folder}/slurmctld.pid
 SlurmdPidFile={folder}/slurmd-%n.pid
 SlurmctldLogFile={folder}/slurmctld.log
 SlurmdLogFile={folder}/slurmd-%n.log
-ProctrackType=proctrack/linuxproc
+ProctrackType=proctrack/{proctrack}
 TaskPlugin=task/none
 DebugFlags=NO_CONF_HASH
 TaskProlog={folder}/prolog
@@ -146,7 +146,8 @@ class Cluster:
         self.nodes = self.hosts.names
         self.renamed = self.nodes[MAIN + rough : -1]
         self.version = slurm_version()
-        #: The configuration with `task/affinity`, of the last node and of jobs for it.
+        #: The configuration with `task/affinity` and `proctrack/pgid`, of the last node and of jobs
+        #: for it. Unlike linuxproc, pgid kills the rest of a task with its first process.
         self.bound_configuration = folder / "bound.conf"
         self._daemons: dict[str, subprocess.Popen[bytes]] = {}
         self._open = ExitStack()
@@ -190,6 +191,7 @@ class Cluster:
             host=socket.gethostname(),
             subnet=addresses[0].rpartition(".")[0],
             port=port,
+            proctrack=os.environ.get("HPC_DL_TEST_PROCTRACK", "linuxproc"),
             folder=self.folder,
             nodes=",".join(self.nodes[:-1]),
             main=",".join(self.nodes[:MAIN]),
@@ -202,7 +204,8 @@ class Cluster:
             bound_address=addresses[-1],
         )
         (self.folder / "slurm.conf").write_text(text)
-        self.bound_configuration.write_text(text.replace("task/none", "task/affinity"))
+        bound = text.replace("task/none", "task/affinity").replace("/linuxproc", "/pgid")
+        self.bound_configuration.write_text(bound)
         if self.version >= (24, 5):  # It would ask systemd for a cgroup, even if nothing uses one.
             (self.folder / "cgroup.conf").write_text("CgroupPlugin=disabled\n")
         # The Open MPI of PyPI knows no munge. And PMIx's memory that ranks share with Slurm has a

@@ -4,26 +4,13 @@ import re
 from pathlib import Path
 
 import pytest
-from sbatch_jobs import KERAS, TORCH, TRAINING, Job, preempt_all
+from sbatch_jobs import C10D, DDP, KERAS, NODES, TORCH, submit
 from slurm_cluster import Cluster
 
 from hpc_dl.health.restarts import read_restarts
 
 pytestmark = [pytest.mark.system, pytest.mark.needs("slurm")]
 
-HEADER = """\
-#!/bin/bash
-#SBATCH --job-name=train
-#SBATCH --nodes=2
-#SBATCH --time=01:00:00
-#SBATCH --output=%x-%j.log
-#SBATCH --open-mode=append
-export MASTER_ADDR=$(scontrol show hostnames "$SLURM_JOB_NODELIST" | head -n 1)
-export MASTER_PORT=$((20000 + 10 * SLURM_JOB_ID + ${SLURM_RESTART_COUNT:-0}))
-export OMP_NUM_THREADS=1 GLOO_SOCKET_IFNAME=eth0
-"""
-NODES = "--nnodes 2 --nproc_per_node 1"
-C10D = f"{NODES} --rdzv_id 101 --rdzv_backend c10d --rdzv_endpoint $MASTER_ADDR:$MASTER_PORT"
 STATIC = f"{NODES} --master_addr $MASTER_ADDR --master_port $MASTER_PORT"
 ACCELERATE = (
     "accelerate launch --multi_gpu --num_processes 2 --num_machines 2 --mixed_precision no "
@@ -31,7 +18,7 @@ ACCELERATE = (
 )
 VARIABLES = r"RANK=\$SLURM_PROCID LOCAL_RANK=\$SLURM_LOCALID WORLD_SIZE=\$SLURM_NTASKS"
 IMAGE = "apptainer exec train.sif"
-#: The shapes of the scripts in the manuals of centres and projects. `@` stands for the prefix.
+#: The shapes of the scripts in the manuals of centres and projects.
 LINES = {
     "options": "@ srun -N2 -n2 -c1 --gpus-per-task=1 python3 -W ignore -u train.py $1",
     "exports": "export WORLD_SIZE=$SLURM_NTASKS\n@ srun python train.py $1",
@@ -44,7 +31,7 @@ LINES = {
     "variables": f'@ srun -ul bash -c "{VARIABLES} python train.py $1"',
     "sh": f'set -x\n@ srun -l --output=step-%j.log sh -c "{VARIABLES} python -u train.py $1"',
     "torchrun": f"srun -N1 -n1 hostname\n@ srun torchrun {C10D} train.py $1\necho END",
-    "accelerate": f"@ srun {ACCELERATE} --rdzv_backend c10d train.py $1",
+    "accelerate": f"@ srun {ACCELERATE} --machine_rank 0 --rdzv_backend c10d train.py $1",
     "bash-accelerate": f'@ srun bash -c "{ACCELERATE} --machine_rank \\$SLURM_NODEID train.py $1"',
     "container": f'@ srun {IMAGE} bash -c "python3 -m torch.distributed.run {C10D} train.py $1"',
     "tee": (
@@ -54,53 +41,14 @@ LINES = {
     ),
     "uv": f"@ srun uv run --no-project torchrun {C10D} train.py $1",
 }
-#: A script that knows nothing of hpc_dl, with its own handler and checkpoint.
-DDP = f"""{TRAINING.replace("from hpc_dl", "# ").replace("world.rank()", "dist.get_rank()")}
-stops = []
-signal.signal(signal.SIGUSR1, lambda *_: stops.append(1))
-import torch, torch.distributed as dist
-if "RANK" not in os.environ:
-    os.environ.update(RANK=os.environ["SLURM_PROCID"], WORLD_SIZE=os.environ["SLURM_NTASKS"])
-dist.init_process_group("gloo")
-torch.manual_seed(0)
-data, model = torch.randn(600, 2, 4, 8), torch.nn.Linear(8, 1)
-optimizer, begin = torch.optim.Adam(model.parameters()), 0
-if os.path.exists("last.pt"):
-    begin, weights, moments = torch.load("last.pt")
-    model.load_state_dict(weights); optimizer.load_state_dict(moments)
-    say(f"resuming after step {{begin}},")
-ddp = torch.nn.parallel.DistributedDataParallel(model)
-say("ready", start)
-for step in range(begin + 1, 601):
-    x = data[step - 1, dist.get_rank()]
-    optimizer.zero_grad()
-    (ddp(x) - x.sum(1, keepdim=True)).square().mean().backward()
-    optimizer.step()
-    delay()
-    dist.all_reduce(stop := torch.tensor(len(stops)))
-    if (stop or step % 20 == 0) and dist.get_rank() == 0:
-        torch.save([step, model.state_dict(), optimizer.state_dict()], "last.tmp")
-        os.replace("last.tmp", "last.pt")
-    if stop:
-        say(f"saved at step {{step}} on SIGUSR1, {{len(stops)}} time")
-        dist.barrier(); dist.destroy_process_group(); sys.exit()
-say("weights", hashlib.sha256(repr(model.weight.tolist()).encode()).hexdigest(), "on 2 ranks over")
-dist.destroy_process_group()
-"""
-SOURCES = {"ddp": DDP, "hvd": TORCH, "keras": KERAS}
-
-
-def submit(cluster: Cluster, folder: Path, line: str, source: str, *options: str, **more) -> Job:
-    folder.mkdir(exist_ok=True)
-    (folder / "job.sbatch").write_text(HEADER + line.replace("@ ", "hpc-dl supervise ") + "\n")
-    return Job(cluster, folder, folder / "job.sbatch", source, *options, **more)
+SOURCES = {"ddp": DDP, "hvd": TORCH}
 
 
 def survive(cluster: Cluster, folder: Path, lines: dict[str, str], source: str, **more) -> None:
     """Take each job through its time limit, a dead node and a hang, and compare the weights."""
     control = submit(cluster, folder / "control", "srun python train.py 0", source)
     control.ends_as("COMPLETED", 0)
-    more |= {"slow_starts": 2, "HPC_DL_HANG_TIMEOUT": "25"}
+    more = {"slow_starts": 2, "HPC_DL_HANG_TIMEOUT": "25", **more}
     jobs = [
         submit(cluster, folder / name, line, source, "--time=2", **more)
         for name, line in lines.items()
@@ -135,27 +83,28 @@ def survive(cluster: Cluster, folder: Path, lines: dict[str, str], source: str, 
         assert job.log.count("END\n") == line.count("echo END"), job.log
 
 
-def lines(*names: str, needs: tuple[str, ...] = ()) -> object:
-    marks = [pytest.mark.needs(*needs)] if needs else []
-    return pytest.param(names, id="+".join(names), marks=marks)
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize("source", ["ddp", "hvd"])
 @pytest.mark.parametrize(
     "names",
     [
-        lines("options", "exports", "setup", "copy", "binding", "plain", "mpirun", "bash"),
-        lines("variables", "sh", "torchrun", "tee"),
-        lines(
-            *("accelerate", "bash-accelerate", "container", "uv"),
-            needs=("accelerate", "apptainer", "uv"),
+        "options exports setup copy binding plain mpirun bash",
+        "variables sh torchrun tee",
+        pytest.param(
+            "accelerate bash-accelerate container uv",
+            marks=pytest.mark.needs("accelerate", "apptainer", "uv"),
         ),
     ],
 )
 def test_a_time_limit_a_dead_node_and_a_hang_do_not_change_the_weights(
-    cluster: Cluster, tmp_path: Path, request: pytest.FixtureRequest, names: tuple, source: str
+    cluster: Cluster, tmp_path: Path, request: pytest.FixtureRequest, names: str, source: str
 ) -> None:
     image = request.getfixturevalue("image") if "container" in names else None
-    chosen = {name: LINES[name] for name in names}
+    chosen = {name: LINES[name] for name in names.split()}
     survive(cluster, tmp_path, chosen, SOURCES[source], image=image)
+
+
+@pytest.mark.slow
+def test_keras_attaches_itself(cluster: Cluster, tmp_path: Path) -> None:
+    # TensorFlow can idle for more than 20 s while `fit` returns.
+    survive(cluster, tmp_path, {"bash": LINES["bash"]}, KERAS, HPC_DL_HANG_TIMEOUT="60")

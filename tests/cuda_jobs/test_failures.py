@@ -1,9 +1,12 @@
 """Timeouts, hangs and wrong setups, as the real ProcessGroupNCCL and allocator report them."""
 
 import json
+import os
 import re
+import sys
 
 import pytest
+from fake_slurm import Job
 
 pytestmark = [pytest.mark.system, pytest.mark.needs("mock_gpus")]
 
@@ -115,6 +118,57 @@ torch.cuda.synchronize()
 dist.destroy_process_group()
 """
     assert "restarting (1 of" in launch(START + CONNECT + script)
+
+
+HUNG_KERNEL = """
+import ctypes
+libraries = ctypes.CDLL(None)
+weight = torch.ones(4, device="cuda", requires_grad=True)
+for step in range(30):
+    loss = (weight * x).sum().detach()
+    torch.optim.SGD([weight]).step()
+    if (rank, step) == (1, 25) and "HPC_DL_STARTED_BEFORE" not in os.environ:
+        stream = ctypes.c_void_p(torch.cuda.current_stream().cuda_stream)
+        libraries.cudaLaunchHostFunc(stream, libraries.sleep, ctypes.c_void_p(1000))
+    dist.all_reduce(loss)
+    loss.item()
+dist.destroy_process_group()
+"""
+
+
+@SLOW
+@pytest.mark.parametrize(
+    ("timing", "diagnosis"),
+    [
+        ("0", "no rank differs.*TORCH_NCCL_ENABLE_TIMING=1"),
+        ("1", "rank 1 on .* waiting for a GPU that has not reached the collective"),
+    ],
+)
+def test_a_hung_kernel_restarts_the_job(launch, timing, diagnosis):
+    script = START + CONNECT + HUNG_KERNEL
+    output = launch(script, "--hang-timeout=15", ranks=3, TORCH_NCCL_ENABLE_TIMING=timing)
+    assert re.search(f"the job hung: .*{diagnosis}", output)
+    assert "restarting (1 of" in output
+
+
+@SLOW
+def test_a_rank_that_has_used_its_gpu_attaches_itself(tmp_path, hpc_dl):
+    slurm = Job(tmp_path)
+    slurm.answer("state", "JobId=7 JobState=RUNNING Requeue=1 BatchFlag=1 TimeLimit=04:00:00")
+    used = 'torch.ones(2, device=f"cuda:{rank}").sum().item()'
+    (tmp_path / "train.py").write_text(START + used + CONNECT + HUNG_KERNEL)
+    (slurm.bin / "python3").unlink()
+    slurm.add_program("srun", "")
+    job = {"SLURM_JOB_ID": "7", "SLURM_JOB_NODELIST": "localhost", "BIN": str(slurm.bin)}
+    slurm.answer("nodes", "")
+    output = hpc_dl(
+        *("supervise", "--hang-timeout=15", sys.executable, "-m", "torch.distributed.run"),
+        *("--standalone", "--nproc-per-node=2", "train.py"),
+        PATH=f"{slurm.bin}:{os.environ['PATH']}",
+        TORCH_NCCL_ENABLE_TIMING="1",
+        **job,
+    )
+    assert re.search("the job hung: rank 1 on .* waiting for a GPU .*; restarting", output)
 
 
 ON_GPU_0 = CONNECT.replace("set_device(rank)", "set_device(0)")

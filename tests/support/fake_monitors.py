@@ -25,6 +25,7 @@ class FakeMonitor:
         self.busy: list[int] = []
         """The ranks whose main threads are working."""
         self.advanced = 0
+        self.reports: dict = {}
         self.ticks = self.progressed = self.statuses = 0
         self.interval = 1
         self.link.sendall(encode_json({"host": host, "addresses": []}))
@@ -40,7 +41,7 @@ class FakeMonitor:
             "is_stopped": self.is_stopped,
             "size": self.size,
             "ranks": [(rank, rank) for rank in self.ranks],
-            "reports": {},
+            "reports": self.reports,
         }
 
     def tick(self) -> None:

@@ -111,7 +111,7 @@ class _OptimizerWatch:
 
 
 class _Step(NamedTuple):
-    """What a step has done. The findings of the probes may still be on their way to the host."""
+    """The record of one step. The findings of the probes may still be on their way to the host."""
 
     end: float
     begins_epoch: bool
@@ -131,7 +131,7 @@ class _Step(NamedTuple):
 
 
 class _History:
-    """What the steps so far say about the loop."""
+    """The verdict on the loop, from its steps so far."""
 
     def __init__(self) -> None:
         self.has_accumulated = False

@@ -87,6 +87,24 @@ def test_a_device_error_triggers_a_check_and_a_restart(
 
 
 @pytest.mark.parametrize(
+    ("saves", "words", "restarts"),
+    [
+        (True, "Segmentation fault from GPU at 0xff00, ctx_id: 1 (CCS), aborting.", True),
+        (False, "Segmentation fault from GPU at 0xff00, ctx_id: 1 (CCS), aborting.", False),
+        (True, "block: [0,0,0], thread: [32,0,0] Assertion `index < size` failed.", False),
+    ],
+)
+def test_an_abort_after_a_save_restarts_the_job(
+    launch: Launch, saves: bool, words: str, restarts: bool
+) -> None:
+    save = "open('model.pt', 'w').close(); " * saves
+    fault = f"{save}print({words!r}, file=sys.stderr); os.abort()"
+    waits = ONCE.replace("RANK == 1", "RANK == 0") + "time.sleep(1000)\n"
+    done = launch(waits + ONCE + fault, options=("--run-dir", RUN))
+    assert done.code == (0 if restarts else 134), done.err
+
+
+@pytest.mark.parametrize(
     ("error", "options", "is_broken", "expected", "said"),
     [
         (ECC, (), False, ["restart", "end"], "giving up after 2 starts in a row without a check"),

@@ -7,7 +7,7 @@ import pytest
 from fake_monitors import FakeJob
 
 from hpc_dl.health.records import read_hangs
-from hpc_dl.health.settings import ADDRESS
+from hpc_dl.health.settings import ADDRESS, TIMEOUT_SAMPLE
 
 pytestmark = pytest.mark.system
 
@@ -125,6 +125,15 @@ def test_an_unwritable_run_directory_does_not_prevent_the_end(tmp_path: Path) ->
         job.run(14)
         assert job.nodes[0].got("kill") == [None]
         assert any("cannot write the diagnosis" in line for line in job.nodes[0].got("say"))
+
+
+def test_a_longer_timeout_of_a_rank_replaces_the_hang_timeout(tmp_path: Path) -> None:
+    with FakeJob(tmp_path, 2, 2, timeout=10) as job:
+        job.nodes[1].reports = {TIMEOUT_SAMPLE: {"3": 30}}
+        job.run(25)
+        assert job.coordinator.ended is None
+        job.run(10)
+        assert job.coordinator.ended is not None
 
 
 def hold_up(job: FakeJob, seconds: int) -> None:

@@ -2,6 +2,7 @@
 
 import json
 import shlex
+import sys
 from pathlib import Path
 
 import pytest
@@ -210,6 +211,25 @@ def test_a_hung_job_restarts_in_its_allocation(job: Job, template: str) -> None:
         *(HANG, RESTART, "the job hung: rank 1 on n2 sleeps; restarting"),
         *("n2", 1, 5.0, {}),
     )
+
+
+def test_the_verdict_needs_no_file(job: Job) -> None:
+    record = {"message": "rank 1 sleeps", "state": "ended", "began": 5.0, "faulty_hosts": []}
+    record |= {"hosts": ["n2"], "ranks": [1], "members": []}
+    code = f"import os; from hpc_dl.core.verdict import *; send_verdict(os.environ, {record})"
+    sends = shlex.join([sys.executable, "-c", code]) + "; exit 137"
+    assert job.start(starts(sends, ranks("finished")))[:2] == (0, "finished")
+    assert [entry[1:3] for entry in read_restarts(job.run)] == [(HANG, RESTART)]
+
+
+@pytest.mark.parametrize("code", [0, 1])
+def test_a_step_that_slurm_could_not_launch_is_retried(job: Job, code: int) -> None:
+    text = "srun: error: task 0 launch failed: Unspecified error"
+    fails = f'echo "{text}" >>"$HPC_DL_RUN_DIR/job.log"; exit {code}'
+    job.run.mkdir()
+    (job.run / "job.log").touch()
+    assert job.start(starts(fails, ranks("finished")))[:2] == (0, "finished")
+    assert [entry[1:3] for entry in read_restarts(job.run)] == [("launch failure", RESTART)]
 
 
 def test_a_job_that_always_hangs_ends(job: Job) -> None:

@@ -8,6 +8,7 @@ from shutil import copytree
 import pytest
 
 from hpc_dl.cli.run_status import last_error
+from hpc_dl.core.launcher_env import find_place
 from hpc_dl.launch.protocol import ExitReport
 from hpc_dl.launch.rank import outcome
 from hpc_dl.launch.slurm import record
@@ -101,7 +102,6 @@ def test_a_profile_may_choose_its_own_ranks(project: Path) -> None:
         ("-m email", "there is no module 'email.__main__'"),
         ("train.py -m lr=1,2", "If -m is an option of the script, put it after `--`"),
         ("missing.py", "there is no script 'missing.py'"),
-        ("bin/sbatch --shell-per rank --hang-timeout 9", "cannot watch a shell script"),
         ("broken.py", "broken.py is not valid Python"),
         ("a.ipynb", "is a notebook"),
         ("train.py --shell-per node", "is for shell scripts"),
@@ -190,7 +190,7 @@ def test_a_terminated_peer_is_not_the_last_error(tmp_path: Path) -> None:
 def test_a_long_error_keeps_the_remedy_at_its_end(tmp_path: Path) -> None:
     error = f"CheckpointError: {'word ' * 1000}set HPC_DL_CONTINUE_FROM=/{'long/' * 40}"
     (tmp_path / "log").write_text(error)
-    outcome._record_error(ExitReport(1, error), tmp_path / "outcome", was_stopped=False)
+    outcome._record_error(ExitReport(1, error), tmp_path / "outcome", find_place(), False)
     recorded = json.loads((tmp_path / "error").read_text())["summary"]
     for shown in (last_error(tmp_path / "log"), recorded):
         assert (shown[:100], shown[-250:]) == (error[:100], error[-250:])

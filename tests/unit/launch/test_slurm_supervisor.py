@@ -358,10 +358,37 @@ def test_the_restart_limit_holds_under_parastation(job: Job) -> None:
 
 
 def test_only_names_that_slurm_knows_are_excluded(job: Job) -> None:
-    job.add_program("sinfo", "printf '%s\\n' 'n1|a.site' 'n2|b' 'n3|c' 'n4|n3'")
+    names = "printf '%s\\n' 'n1|a.site' 'n2|b' 'n3|c' 'n4|n3'"
+    job.add_program("sinfo", f'case "$*" in *--partition*) ;; *) {names} ;; esac')
     excludes = 'echo a b.site n3 unknown >"$HPC_DL_RUN_DIR/slurm/excluded"'
     assert "ExcNodeList=n1,n2,n3\n" in job.start(f"{excludes}; {ranks('unfit', 69)}").calls
     assert job.excluded == ["n1", "n2", "n3"]
+
+
+@pytest.mark.parametrize(
+    ("spare", "fields", "is_excluded"),
+    [
+        ("", "", False),
+        ("n4|a|gpu:h100:4(S:1)|64|500", "", True),
+        ("n4|b|gpu:h100:4|128|900", "", True),
+        ("n4|a|gpu:v100:4|64|500", "", False),
+        ("n4|a|(null)|64|500", "", False),
+        ("n4|a|gpu:h100:4|32|500", "", False),
+        ("n4|b|gpu:h100:4|64|500", "Features=a", False),
+        ("n4|a|gpu:h100:4|64|500", "ReqNodeList=n[1-3]", False),
+    ],
+)
+def test_a_node_is_excluded_only_if_another_can_replace_it(
+    job: Job, spare: str, fields: str, is_excluded: bool
+) -> None:
+    nodes = [f"n{number}|a|gpu:h100:4(S:0-1)|64|500" for number in (1, 2, 3)]
+    job.answer("table", "\n".join([*nodes, spare]))
+    job.add_program("sinfo", 'case "$*" in *--partition*) cat "$BIN/table" ;; esac')
+    job.answer("state", f"JobState=RUNNING Reason=None Partition=gpu {fields}")
+    job.answer("silent", "n2")
+    ended = job.start("exit 1")
+    assert ended.reason == "lost n2; requeued"
+    assert ("ExcNodeList=n2" in ended.calls) == is_excluded
 
 
 def test_a_job_without_a_grace_time_is_requeued_before_it_has_saved(job: Job) -> None:

@@ -1,7 +1,9 @@
 """The parts of ``hpc-dl supervise`` that need no Slurm. tests/cluster runs it on a real one."""
 
 import shlex
+import signal
 from dataclasses import replace
+from datetime import timedelta
 from pathlib import Path
 
 import pytest
@@ -9,6 +11,9 @@ from click.testing import CliRunner
 
 from hpc_dl.cli import main
 from hpc_dl.errors import OptionError
+from hpc_dl.health import probe
+from hpc_dl.health.settings import TIMEOUT_SAMPLE
+from hpc_dl.health.start import respect_timeout
 from hpc_dl.launch.restarts.ending import FAILED, HANG, SIGNAL, STOPPED, Ending
 from hpc_dl.launch.restarts.policy import END, RESTART, Restarts, decide
 from hpc_dl.launch.slurm import record, supervised_run
@@ -74,8 +79,8 @@ def test_lines_after_exec_get_a_warning(rest, count):
         ("#SBATCH -t 4 --signal 'B:SIGUSR1@300'  # it's --signal=2", 240, ""),
         ("#SBATCH --signal=USR2\n\n# more\n#SBATCH\t--signal=RB:10", 240, ""),
         ("#SBATCH --signal=B:TERM@2400", 60, ""),
-        ("##SBATCH --signal=B:USR1@300", 240, "has no --signal"),
-        ("module load x\n#SBATCH --signal=B:USR1@300", 240, "has no --signal"),
+        ("##SBATCH --signal=B:USR2@300", 240, ""),
+        ("module load x\n#SBATCH --signal=B:USR2@300", 240, ""),
         ("#SBATCH --signal=B:USR1@300", 5, "trains for half"),
         ("#SBATCH --signal=B:TERM@300", 5, "is not requeued"),
     ],
@@ -90,6 +95,37 @@ def test_the_signal_is_checked(script, minutes, problem):
 def test_a_signal_that_would_kill_or_bypass_the_supervisor_is_refused(value):
     with pytest.raises(OptionError, match=f"{value} .*write `#SBATCH --signal=B:USR1"):
         check_job(job_with(f"#SBATCH --signal={value}"))
+
+
+@pytest.mark.parametrize("script", ["", "#SBATCH --signal=B:USR1@300", "#SBATCH --signal=USR1"])
+@pytest.mark.parametrize("may_requeue", [False, True])
+def test_without_exec_no_signal_is_advised(script, may_requeue):
+    job = replace(job_with(script), receives_signals=False, may_requeue=may_requeue)
+    try:
+        advice = "\n".join(check_job(job))
+    except OptionError as error:
+        advice = str(error)
+    assert "#SBATCH --signal" not in advice
+    assert ("remove it" in advice) == bool(script)
+
+
+def test_a_signal_that_the_shell_traps_is_left_alone():
+    job = replace(job_with("#SBATCH --signal=B:USR1@300"), receives_signals=False)
+    assert "remove it" not in "".join(check_job(replace(job, shell_survives={signal.SIGUSR1})))
+
+
+@pytest.mark.parametrize(
+    ("variable", "seconds", "expected"),
+    [("1800", 7200, 7200), ("1800", 600, None), ("300", 7200, None), ("0", 7200, None)],
+)
+def test_the_default_hang_timeout_is_never_shorter_than_the_scripts(
+    variable, seconds, expected, monkeypatch
+):
+    monkeypatch.setenv("HPC_DL_HANG_TIMEOUT", variable)
+    monkeypatch.setattr(probe, "samplers", {})
+    respect_timeout(timedelta(seconds=seconds))
+    respect_timeout(timedelta(seconds=seconds / 2))
+    assert probe.samplers.get(TIMEOUT_SAMPLE, lambda: None)() == expected
 
 
 def test_a_job_that_may_not_be_requeued_still_restarts_in_its_allocation():
