@@ -1,0 +1,297 @@
+"""Ranks that attach themselves to `hpc-dl supervise`, and programs that must not be disturbed."""
+
+import re
+import time
+from pathlib import Path
+
+import pytest
+from sbatch_jobs import C10D, DDP, NUMPY, Job, preempt_all, submit
+from slurm_cluster import Cluster
+
+from hpc_dl.health.restarts import read_restarts
+
+pytestmark = [pytest.mark.system, pytest.mark.needs("slurm")]
+
+WARNED = "--signal=B:USR1@300"
+WRAPPED = 'srun bash -c "python train.py $1; exit \\$?"'
+TORCHRUN = "torchrun --standalone --nproc_per_node 2"
+#: Counts its signals. With a second argument, it becomes a rank.
+COUNTS = """\
+signals = []
+signal.signal(signal.SIGUSR1, lambda *_: signals.append(1))
+if sys.argv[2:]:
+    from hpc_dl import world
+    world.init_framework()
+say("ready", start)
+while not (start or signals):
+    time.sleep(0.1)
+time.sleep(0 if start else 8)
+say("signals", len(signals))
+"""
+
+
+def causes(job: Job) -> list[tuple[str, str]]:
+    return [(one.cause, one.action) for one in read_restarts(job.run)]
+
+
+@pytest.mark.promise("hpc-dl supervise srun python train.py")
+def test_the_prefix_alone_survives_a_time_limit_and_a_hang(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    line = f'@ srun bash -c "torchrun {C10D} train.py $1" 2>&1 | tee -a copy.txt\necho END'
+    more = {"slow_starts": 1, "HPC_DL_HANG_TIMEOUT": "30"}
+    job = submit(cluster, tmp_path / "job", line, DDP, "--time=2", **more)
+    control = submit(cluster, tmp_path / "control", "srun python train.py 0", DDP)
+    (job.folder / "hang").touch()
+    job.wait_for("; requeued")
+    job.set_time_limit(60)
+    job.ends_as("COMPLETED", 1)
+    assert causes(job) == [("stop", "requeue"), ("hang", "restart")]
+    assert f"resuming after step {job.saved_steps()[0]}," in job.log
+    assert "SIGUSR1, 1 time" in job.log
+    assert job.log.count("END") == 1
+    control.ends_as("COMPLETED", 0)
+    assert job.weights("") == control.weights("")
+
+
+@pytest.mark.slow
+def test_the_clock_asks_only_those_who_need_it(cluster: Cluster, tmp_path: Path) -> None:
+    def start(name: str, line: str, source: str, *options: str) -> Job:
+        line += "\necho END $?"
+        return submit(cluster, tmp_path / name, line, source, "--time=1", *options, slow_starts=1)
+
+    ends_late = "\ntime.sleep(began + 52 - time.time()); say('done')"
+    joins = "began = time.time()\nfrom hpc_dl import world\nworld.init_framework()"
+    handles = "began = time.time()\nsignal.signal(signal.SIGUSR1, lambda *_: sys.exit(9))"
+    own = start("own", "@ srun python train.py $1", COUNTS)
+    unjoined = start("unjoined", f"@ {WRAPPED}", COUNTS)
+    checkpointer = start("checkpointer", f"@ {WRAPPED}", NUMPY)
+    extended = start("extended", "@ srun python train.py", handles + ends_late)
+    final = start("final", "@ srun python train.py", handles + ends_late, "--no-requeue")
+    rank = start("rank", f"@ {WRAPPED}", joins + ends_late)
+    plain = start("plain", f"@ {WRAPPED}", "began = time.time()" + ends_late)
+    failing = start("failing", f"@ {WRAPPED}", "sys.exit(3)")
+    extended.wait_for("running")
+    extended.set_time_limit(10)
+
+    for job in (extended, final, rank, plain):
+        job.ends_as("COMPLETED", 0)
+        assert "done" in job.log
+    for job in (own, unjoined, checkpointer):
+        job.ends_as("COMPLETED", 1)
+        assert re.findall(r"END \d+", job.log) == ["END 0"], job.log
+    assert "signals 1" in own.log
+    assert "signals 1" in unjoined.log
+    assert "as the job's time is nearly over" in checkpointer.log
+    assert "END 3" in failing.log
+
+
+@pytest.mark.slow
+def test_cancel_saves_without_exec(cluster: Cluster, tmp_path: Path) -> None:
+    job = submit(cluster, tmp_path, f"@ {WRAPPED}", NUMPY, slow_starts=1)
+    job.wait_for("ready 0")
+    job.hpc_dl("cancel")
+    job.ends_as("CANCELLED", 0)
+    assert len(job.saved_steps()) == 1, job.log
+
+
+@pytest.mark.slow
+def test_a_rank_is_signaled_once(cluster: Cluster, tmp_path: Path) -> None:
+    forwards = (
+        "python train.py $1 $2 & rank=$!\ntrap 'echo trapped; kill -USR1 $rank' USR1\n"
+        "wait $rank || wait $rank"
+    )
+    jobs = []
+    for name, line in {
+        "trap": "srun bash wrapper.sh 0 join",
+        "no trap": "srun bash -c 'python train.py 0 join; true'",
+        "never joins": "srun bash -c 'python train.py 0; true'",
+        "worker": "srun python train.py 0 join",
+    }.items():
+        (tmp_path / name).mkdir()
+        (tmp_path / name / "wrapper.sh").write_text(forwards)
+        jobs.append(submit(cluster, tmp_path / name, f"exec @ {line}", COUNTS, WARNED))
+    for job in jobs:
+        job.warn()
+    for job in jobs:
+        job.ends_as("COMPLETED", 1)
+        assert re.findall(r"signals (\d)", job.log) == ["1", "0"], job.log
+        assert ("no process of this job has attached" in job.log) == ("never" in job.folder.name)
+    assert "trapped" in jobs[0].log
+
+
+@pytest.mark.slow
+def test_a_script_that_finishes_after_the_warning_does_not_train_again(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    source = "from hpc_dl import world\nworld.init_framework()\nwait_for_warning()"
+    job = submit(cluster, tmp_path, f"exec @ {WRAPPED}", source, WARNED)
+    job.warn()
+    job.ends_as("COMPLETED", 0)
+
+
+@pytest.mark.slow
+def test_the_ranks_of_mp_spawn_save_and_are_watched(cluster: Cluster, tmp_path: Path) -> None:
+    body = "".join(f"    {line}\n" for line in DDP.splitlines())
+    source = (
+        "def main(rank):\n    os.environ.update(RANK=str(rank), WORLD_SIZE='2')\n"
+        f"{body}if __name__ == '__main__':\n    import torch.multiprocessing as mp\n"
+        "    mp.spawn(main, nprocs=2)"
+    )
+    line = "exec @ --hang-timeout 20 python train.py $1"
+    job = submit(cluster, tmp_path, line, source, WARNED, "--nodes=1", slow_starts=1)
+    (tmp_path / "hang").touch()
+    job.warn()
+    job.ends_as("COMPLETED", 1)
+    assert f"resuming after step {job.saved_steps()[0]}," in job.log
+    assert read_restarts(job.run)[-1][1:3] == ("hang", "restart")
+    assert read_restarts(job.run)[-1].rank == 1
+
+
+@pytest.mark.slow
+def test_a_requeue_does_not_overwrite_the_checkpoint_under_torchrun(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    source = DDP.replace('os.path.exists("last.pt")', "False")
+    line = f"exec @ {TORCHRUN} train.py 2"
+    job = submit(cluster, tmp_path, line, source, WARNED, "--nodes=1")
+    job.warn()
+    job.wait_for("; requeued")
+    saved = (tmp_path / "last.pt").read_bytes()
+    job.ends_as("FAILED", 1)
+    assert "stopped before it could overwrite" in job.log
+    assert (tmp_path / "last.pt").read_bytes() == saved
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("skips", [False, True])
+def test_each_fold_of_a_shell_script_is_trained_to_its_end(
+    cluster: Cluster, tmp_path: Path, skips: bool
+) -> None:
+    """The second fold is stopped. Without `set -e`, the script would go on to the third."""
+    skip = "[ -e done ] || " if skips else ""
+    (tmp_path / "folds.sh").write_text(
+        "for fold in 0 1 2; do (mkdir -p fold$fold; cd fold$fold; echo fold $fold\n"
+        f"{skip}{TORCHRUN} ../train.py $((fold == 1)); [ $fold = 0 ] && touch done; true) done"
+    )
+    job = submit(cluster, tmp_path, "exec @ bash folds.sh", DDP, WARNED, "--nodes=1")
+    job.wait_for("ready 0", times=2)
+    job.warn()
+    job.ends_as("COMPLETED", 1)
+    before, after = job.log.split("; requeued")
+    assert before.count("ready 0") == 2, job.log
+    assert len(set(re.findall(r"weights (\w+)", job.log))) == 1
+    assert after.count("weights") == 3 - skips, job.log
+    assert "from scratch" not in job.log
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", ["1 / 0", "time.sleep(1000)"])
+def test_torchrun_may_restart_its_ranks(cluster: Cluster, tmp_path: Path, fault: str) -> None:
+    # Without a prefix, the second attempt would find the addresses of the first in the store.
+    source = DDP.replace("time.sleep(1000)", fault).replace(
+        'dist.init_process_group("gloo")',
+        'store, rank, size = next(dist.rendezvous("env://"))\n'
+        'store = dist.PrefixStore(os.environ["TORCHELASTIC_RESTART_COUNT"], store)\n'
+        'dist.init_process_group("gloo", store=store, rank=rank, world_size=size)',
+    )
+    (tmp_path / "hang").touch()
+    line = f"@ --hang-timeout 20 {TORCHRUN} --max-restarts 1 train.py 0"
+    job = submit(cluster, tmp_path, line, source, "--nodes=1")
+    job.ends_as("COMPLETED", 0)
+    assert job.log.count("weights") == 1, job.log
+    assert job.status()["state"] == "finished"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("prefix", ["srun python", "srun bash -c 'python $0 $1; exit $?'"])
+def test_an_abort_after_a_save_restarts_the_job(
+    cluster: Cluster, tmp_path: Path, prefix: str
+) -> None:
+    def start(name: str, step: int, words: str = "") -> Job:
+        abort = (
+            f"if (step, world.rank(), begin) == ({step}, 1, 0): "
+            f"time.sleep(2); print({words!r}, file=sys.stderr); os.abort()\n        "
+        )
+        source = NUMPY.replace('"checkpoints"', '"checkpoints", every_steps=20')
+        source = source.replace("checkpoint.step(", abort + "checkpoint.step(")
+        return submit(cluster, tmp_path / name, f"ulimit -c 0; @ {prefix} train.py 0", source)
+
+    late = start("late", 50, "Segmentation fault from GPU at 0xff00, aborting.")
+    early = start("early", 5)
+    assertion = start("assertion", 50, "block: [0,0,0], thread: [1,0,0] Assertion `t < n` failed.")
+    late.ends_as("COMPLETED", 0)
+    assert causes(late) == [("device error", "restart")]
+    for job in (early, assertion):
+        job.ends_as("FAILED", 0)
+        assert causes(job) == [("error", "end")]
+
+
+@pytest.mark.slow
+def test_torchrun_waits_for_a_long_save(cluster: Cluster, tmp_path: Path) -> None:
+    source = DDP.replace("signal.SIGUSR1,", "signal.SIGTERM,").replace(
+        "    if (stop or", "    time.sleep(40 if stop else 0)\n    if (stop or"
+    )
+    job = submit(cluster, tmp_path, f"exec @ srun torchrun {C10D} train.py 1", source)
+    job.wait_for("ready 0")
+    preempt_all(cluster)
+    job.wait_for("weights")
+    assert f"resuming after step {job.saved_steps()[0]}," in job.log
+
+
+@pytest.mark.slow
+def test_a_wrapper_script_outlives_sigterm(cluster: Cluster, tmp_path: Path) -> None:
+    (tmp_path / "wrapper.sh").write_text("python train.py\necho next stage")
+    source = """\
+signal.signal(signal.SIGTERM, lambda *_: (time.sleep(3), say("saved"), sys.exit()))
+say("ready"); time.sleep(600)"""
+    header = ("--nodes=1", "--partition=bound", "--gpus-per-node=0")
+    job = submit(cluster, tmp_path, "exec @ srun bash wrapper.sh", source, *header)
+    job.wait_for("ready")
+    cluster.slurm("scancel", job.id)
+    job.ends_as("CANCELLED", 0)
+    assert "saved\n" in job.log
+    assert "next stage" not in job.log
+
+
+@pytest.mark.slow
+def test_a_job_that_needs_its_whole_partition_survives_a_reboot(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    """The batch node comes back with the stale socket of the step that it was running."""
+    for lost in ("h1", "h4"):
+        job = submit(cluster, tmp_path / lost, f"@ {WRAPPED}", NUMPY, "--nodes=4", slow_starts=1)
+        job.wait_for("ready 0")
+        cluster.power_off(lost)
+        try:
+            deadline = time.monotonic() + 120
+            while "down" not in cluster.slurm("sinfo", "-h", "-n", lost, "-o", "%T"):
+                assert time.monotonic() < deadline
+                time.sleep(1)
+        finally:
+            cluster.power_on(lost)
+        job.wait_for_end()
+        assert "on 4 ranks" in job.log, job.log
+
+
+@pytest.mark.slow
+def test_a_job_with_no_kill_does_not_wait_for_its_end(cluster: Cluster, tmp_path: Path) -> None:
+    job = submit(cluster, tmp_path, "@ srun python train.py $1", NUMPY, "--no-kill", slow_starts=1)
+    job.wait_for("ready 0")
+    lost = job.nodes()[1]
+    cluster.power_off(lost)
+    try:
+        job.wait_for("; requeued")
+        job.ends_as("COMPLETED", 1)
+    finally:
+        cluster.power_on(lost)
+
+
+@pytest.mark.slow
+def test_the_log_names_what_the_job_lacks(cluster: Cluster, tmp_path: Path) -> None:
+    erased = submit(cluster, tmp_path / "a", "@ srun python train.py", "", "--open-mode=truncate")
+    kept = submit(cluster, tmp_path / "b", "@ srun python train.py", "")
+    for job in (erased, kept):
+        job.ends_as("COMPLETED", 0)
+        assert ("--open-mode=append" in job.log) == (job is erased)
+        assert "--signal" not in job.log  # It would kill this job.
