@@ -40,6 +40,19 @@ LINES = {
         "\necho END"
     ),
     "uv": f"@ srun uv run --no-project torchrun {C10D} train.py $1",
+    "no-srun": "@ torchrun --standalone --nnodes=1 --nproc_per_node=2 train.py $1",
+    "strict-sh": f'@ srun sh -xeuc "\n  torchrun {STATIC} --node-rank \\$SLURM_NODEID train.py $1"',
+    "script": (
+        f'cat >run.sh <<END\n#!/usr/bin/env bash\nset -euo pipefail\ncd "\\$(dirname "\\$0")"\n'
+        f"exec torchrun {C10D} --max-restarts=1 train.py $1\nEND\nchmod +x run.sh\n"
+        "@ srun -l --ntasks-per-node=1 ./run.sh"
+    ),
+    "loop": (
+        "cat >run.sh <<END\nrank=0\nfor node in \\$(scontrol show hostnames); do\n"
+        f"srun -N1 -n1 -w \\$node python -m torch.distributed.launch --use_env {STATIC} "
+        "--node_rank=\\$rank train.py $1 &\nrank=\\$((rank + 1))\ndone\nwait\nEND\n@ bash run.sh"
+    ),
+    "module": f"NCCL_DEBUG=INFO @ srun -l python -m torch.distributed.run {C10D} train.py $1",
 }
 SOURCES = {"ddp": DDP, "hvd": TORCH}
 
@@ -90,6 +103,7 @@ def survive(cluster: Cluster, folder: Path, lines: dict[str, str], source: str, 
     [
         "options exports setup copy binding plain mpirun bash",
         "variables sh torchrun tee",
+        "no-srun strict-sh script loop module",
         pytest.param(
             "accelerate bash-accelerate container uv",
             marks=pytest.mark.needs("accelerate", "apptainer", "uv"),

@@ -1,12 +1,13 @@
 """Ranks that attach themselves to `hpc-dl supervise`, and programs that must not be disturbed."""
 
 import re
-import time
+from functools import partial
 from pathlib import Path
 
 import pytest
 from sbatch_jobs import C10D, DDP, NUMPY, Job, preempt_all, submit
 from slurm_cluster import Cluster
+from waiting import wait_until
 
 from hpc_dl.health.restarts import read_restarts
 
@@ -264,10 +265,7 @@ def test_a_job_that_needs_its_whole_partition_survives_a_reboot(
         job.wait_for("ready 0")
         cluster.power_off(lost)
         try:
-            deadline = time.monotonic() + 120
-            while "down" not in cluster.slurm("sinfo", "-h", "-n", lost, "-o", "%T"):
-                assert time.monotonic() < deadline
-                time.sleep(1)
+            assert wait_until(partial(cluster.slurm, "sinfo", "-hN", "-n", lost, "-t", "down"), 120)
         finally:
             cluster.power_on(lost)
         job.wait_for_end()

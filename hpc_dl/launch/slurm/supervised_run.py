@@ -4,6 +4,7 @@ import math
 import os
 import re
 import shlex
+import signal
 import sys
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -12,6 +13,7 @@ from typing import NoReturn
 
 from hpc_dl.core.launcher_env import HANG_TIMEOUT
 from hpc_dl.errors import DataError, OptionError
+from hpc_dl.launch.processes import die_with_parent
 from hpc_dl.launch.restarts.ending import SIGNAL, forget_ending
 from hpc_dl.launch.slurm import record, supervisor, user_command
 from hpc_dl.launch.slurm.batch_job import BatchJob, check_job, find_batch_job
@@ -88,6 +90,10 @@ def supervise(
         settings=_settings(job, restarts, environ),
         folder=os.getcwd(),
     ).write(run)
+    if not job.receives_signals:
+        # With cgroups, Slurm ends the supervisor with the shell. Otherwise, it would lose track of
+        # it, and the supervisor of one start would go on to judge and requeue the next.
+        die_with_parent(number=signal.SIGKILL)
     os.execve(sys.executable, [sys.executable, "-IS", supervisor.__file__, *arguments], environ)
 
 

@@ -571,7 +571,8 @@ class Supervisor:
             if self.ran_to_end():
                 return False
             log = self.read_log()
-            is_last_word = log.rstrip().rpartition("\n")[2].startswith("srun: error:")
+            lines = [line for line in log.splitlines() if not line.startswith("hpc-dl: ")]
+            is_last_word = bool(lines) and lines[-1].startswith("srun: error:")
             return is_last_word and explain_failed_launch(log) is not None
         if self.evidence.saves("refused") or self.hang():
             return True
