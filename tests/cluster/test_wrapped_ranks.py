@@ -1,7 +1,6 @@
 """Ranks that attach themselves to `hpc-dl supervise`, and programs that must not be disturbed."""
 
 import re
-from functools import partial
 from pathlib import Path
 
 import pytest
@@ -256,20 +255,24 @@ say("ready"); time.sleep(600)"""
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(("lost", "said"), [("h1", ""), ("h4", "not excluding h4")])
 def test_a_job_that_needs_its_whole_partition_survives_a_reboot(
-    cluster: Cluster, tmp_path: Path
+    cluster: Cluster, tmp_path: Path, lost: str, said: str
 ) -> None:
-    """The batch node comes back with the stale socket of the step that it was running."""
-    for lost in ("h1", "h4"):
-        job = submit(cluster, tmp_path / lost, f"@ {WRAPPED}", NUMPY, "--nodes=4", slow_starts=1)
-        job.wait_for("ready 0")
-        cluster.power_off(lost)
-        try:
-            assert wait_until(partial(cluster.slurm, "sinfo", "-hN", "-n", lost, "-t", "down"), 120)
-        finally:
-            cluster.power_on(lost)
-        job.wait_for_end()
-        assert "on 4 ranks" in job.log, job.log
+    """The batch node, h1, comes back with the stale socket of the step that it was running."""
+    # Without GPUs, the supervisor requeues the job before Slurm has noticed the failure.
+    options = ("--nodes=4", "--gpus-per-node=0")
+    job = submit(cluster, tmp_path, f"exec @ {WRAPPED}", NUMPY, *options, slow_starts=1)
+    job.wait_for("ready 0")
+    cluster.power_off(lost)
+    try:
+        show = ("scontrol", "show", "job", job.id)
+        assert wait_until(lambda: "JobState=PENDING" in cluster.slurm(*show), 120)
+    finally:
+        cluster.power_on(lost)
+    job.wait_for_end()
+    assert "on 4 ranks" in job.log, job.log
+    assert said in job.log
 
 
 @pytest.mark.slow
