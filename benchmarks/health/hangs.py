@@ -26,6 +26,7 @@ from typing import NamedTuple
 
 import click
 
+from hpc_dl.health.detector import WAIT_SECONDS
 from hpc_dl.health.records import read_hangs
 from hpc_dl.testing.hosts import Hosts
 
@@ -34,8 +35,9 @@ KINDS = ("sleep", "gil", "sigstop", "loader", "read", "skipped", "mismatched", "
 PAUSES = ("loader validation", "plain validation", "computation", "save", "compiler")
 APIS = ("ddp", "hpc_dl")
 TARGET_SECONDS = 15.0
-#: A healthy run pauses for more than twice its hang timeout.
-HANG_TIMEOUT, PAUSE_SECONDS = 10, 22
+HANG_TIMEOUT = 10
+#: A healthy run pauses for longer than its hang timeout, and long enough for a wait to be reported.
+PAUSE_SECONDS = int(WAIT_SECONDS) + 15
 #: Seconds for a job to reach its fault, and then for an answer.
 START_LIMIT, ANSWER_LIMIT = 300.0, 40.0
 
@@ -201,15 +203,16 @@ def ask_nvrx(trial: Trial, folder: Path) -> Result:
     return Result(trial.line in (folder / "log").read_text(), seconds, text)
 
 
-def run_healthy(trial: Trial, folder: Path) -> tuple[int, int]:
-    """Return the exit code of a job with a long pause, and its number of diagnoses."""
+def run_healthy(trial: Trial, folder: Path) -> tuple[int, int, int]:
+    """Return the exit code of a job with a long pause, its recorded hangs and its lines on them."""
     with started(
         launch(trial, "-n", 2, "--hang-timeout", HANG_TIMEOUT, "--max-restarts", 0), folder
     ) as job:
         code = job.wait(START_LIMIT + PAUSE_SECONDS)
+    log = (folder / "log").read_text()
     if code:
-        click.echo((folder / "log").read_text())
-    return code, len(read_hangs(folder / "run"))
+        click.echo(log)
+    return code, len(read_hangs(folder / "run")), len(re.findall(r"hpc-dl: .* for \d+ s", log))
 
 
 def show_overhead(folder: Path) -> None:
@@ -292,13 +295,14 @@ def main(
                     f"{line} the line: {result.text}"
                 )
         outcomes = list(pool.map(run_healthy, calm, folders(len(calm))))
-        for trial, (code, hangs) in zip(calm, outcomes, strict=True):
-            if code or hangs:
-                click.echo(f"FALSE ALARM {trial}: exit code {code}, {hangs} diagnoses")
+        for trial, (code, hangs, lines) in zip(calm, outcomes, strict=True):
+            if code or hangs or lines > 1:
+                click.echo(f"FALSE ALARM {trial}: exit code {code}, {hangs} hangs, {lines} lines")
         if outcomes:
-            ended, warned = (sum(map(bool, column)) for column in zip(*outcomes, strict=True))
+            ended, hung, named = (sum(map(bool, column)) for column in zip(*outcomes, strict=True))
             click.echo(
-                f"healthy runs: {len(outcomes)}, failed or ended: {ended}, diagnosed: {warned}"
+                f"healthy runs: {len(outcomes)}, failed or ended: {ended}, taken for hung: {hung}, "
+                f"with a line on the wait: {named}"
             )
         if overhead:
             show_overhead(*folders(1))
