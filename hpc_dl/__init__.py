@@ -38,6 +38,7 @@ else:
     def __getattr__(name: str) -> Any:
         if name == "run":
             return importlib.import_module("hpc_dl.launch.function").run
-        if name in ("observe", "strategies"):  # Scripts use them after importing only an adapter.
+        # Scripts use these after importing only an adapter.
+        if name in ("health", "observe", "strategies"):
             return importlib.import_module(f"hpc_dl.{name}")
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -131,7 +131,7 @@ def _parse_quantity(text: str, kind: str, units: Mapping[str, float], example: s
 STEP_TIMEOUT_HELP = (
     "End and restart a job in which no rank has taken a step, read a batch, started a collective "
     "or called hpc_dl.health.progress() for this long, however busy it looks. It applies from the "
-    "first step to the end of the script. Default: 0, which is no limit."
+    "first step until the ranks exit, and is at least 5 s. Default: 0, which is no limit."
 )
 step_timeout_option = click.option(
     "--step-timeout",

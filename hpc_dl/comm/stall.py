@@ -55,8 +55,9 @@ class StallWatchdog:
     def __init__(self, name: str, rank: int, size: int):
         self.warn_seconds = 0.0 if probe.is_active else WARN_SECONDS
         self.abort_seconds = 0.0
-        self.aborts_join = True
-        """Whether ``abort_seconds`` also applies to a rank that waits in ``join()``."""
+        self.abort_reason = "stall abort"
+        self.unlimited_calls: tuple[str, ...] = ()
+        """The calls in which a rank may wait without a warning or an abort, such as ``join``."""
         self.arrivals: ArrivalCounters | None = None
         """Counters of this node's ranks, if the communicator shares memory with them."""
         self.has_remote_ranks = False
@@ -171,13 +172,14 @@ class StallWatchdog:
             return
         if ranks := self._missing_ranks(waited):
             self.on_missing_ranks(missing_ranks_message(ranks, self.rank, self.describe_call()))
+        if getattr(self.agreeing_on, "what", "") in self.unlimited_calls:
+            return
         if self.warn_seconds > 0 and last.next_warning <= waited:
             last.next_warning = 2 * waited
             log.warning("%s", self._report(waited))
-        has_joined = getattr(self.agreeing_on, "what", "") == "join"
-        if 0 < self.abort_seconds <= waited and (self.aborts_join or not has_joined):
+        if 0 < self.abort_seconds <= waited:
             report = self._report(waited)
-            log.error("%s; ending the job after %.0f s (stall abort)", report, waited)
+            log.error("%s; ending the job after %.0f s (%s)", report, waited, self.abort_reason)
             end_job(1)
 
     def _interval(self) -> float:

@@ -49,8 +49,9 @@ STOPPED = "stopped"
 ATTACHED = "attached"
 #: The last such rank has not reached the end of its script.
 TRAINING = "training"
-#: Holds the Unix time at which torchrun has last restarted that rank.
-RELAUNCHED = "relaunched"
+#: Holds the Unix time since which a hang counts: that of the first training, or of torchrun's last
+#: restart.
+LAUNCHED = "launched"
 #: Rank 0 was started by srun, whose exit code is reliable.
 BY_SRUN = "srun"
 #: Rank 0 cannot tell whether its script has received a signal.

@@ -113,6 +113,8 @@ class Activity:
         if now.called_again or now.allocations != before.allocations:
             return True
         if now.waiting:  # It may be spinning, but a transfer writes or fills new memory.
+            if now.threads_spin:  # Any thread that waits in MPI also receives Horovod's messages.
+                used = used._replace(read=0)
             return _has_io(used, _BACKGROUND) or used.faults >= _MAIN.faults
         if _has_io(used, _MAIN):
             return True

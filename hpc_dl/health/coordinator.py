@@ -30,6 +30,7 @@ from hpc_dl.health.run_files import RunFiles
 from hpc_dl.health.settings import (
     ABANDON_TICKS,
     ADDRESS,
+    ATTACHED,
     CHOSEN_RUN,
     SECRET,
     TICK,
@@ -393,6 +394,9 @@ class Coordinator:
         hang = self._diagnose(nodes, missing, self._now - since)
         certain_at = self._certain_at(nodes)
         has_hung = detector.has_hung(self._now) and not missing
+        if ATTACHED in self._environ and self._last_step() == math.inf:
+            # It may be a server or an evaluator beside the training, which waits for work.
+            has_hung &= "waiting" in activities
         detector.record_survey(self._now)
         if has_hung and self._now <= certain_at:
             detector.survey_again(certain_at)

@@ -210,7 +210,7 @@ class NodeMonitor:
         if "count" in message:
             rank.is_asked, before, rank.count = False, rank.count, message["count"]
             self._has_started |= rank.steps > 0 or rank.count >= _STARTED_EVENTS
-            self._has_stepped |= rank.takes_part and message["has_stepped"]
+            self._has_stepped |= self._counts(rank) and message["has_stepped"]
             if rank.count != before:
                 rank.activity = Activity()
                 self._record_count(rank)
@@ -219,7 +219,7 @@ class NodeMonitor:
                 self._check_activity(rank, MainThread(**message["main"]))
 
     def _replace_parent(self, rank: Rank, parent: int) -> None:
-        """Stop counting a worker while it only waits for the ranks that it has started."""
+        """Let the ranks that a worker has started take its place, for as long as they run."""
         if not any(other.parent == parent for other in self.ranks):  # A new training begins.
             self.exited = [other for other in self.exited if other.parent != parent]
         rank.parent = parent
@@ -239,8 +239,12 @@ class NodeMonitor:
     def _record_count(self, rank: Rank) -> None:
         rank.counted_at = rank.worked_at = self._ticks
         rank.waits = False
-        if rank.takes_part:
+        if self._counts(rank):
             self._progressed = self._counted_at = self._ticks
+
+    def _counts(self, rank: Rank) -> bool:
+        """Return whether its steps are the job's. A worker may train while its child serves."""
+        return rank.takes_part or any(other.parent == rank.pid for other in self.ranks)
 
     def _record_progress(self, rank: Rank) -> None:
         if rank.takes_part:

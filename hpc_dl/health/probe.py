@@ -61,8 +61,8 @@ def progress() -> None:
 
     Steps, batches and collectives count automatically, and for ``--hang-timeout`` so do computation
     and file I/O. Call this in a loop that legitimately waits for something else, such as an
-    external service, or whose work may outlast ``--step-timeout``. It costs nothing if the job is
-    not monitored.
+    external service, or whose work may outlast ``--step-timeout``. It counts on any thread of the
+    rank, but not in a loader's worker process, and costs nothing if the job is not monitored.
     """
     global _events
     _events += 1

@@ -24,7 +24,6 @@ from hpc_dl.core import processes
 from hpc_dl.core.files import anonymous_file
 from hpc_dl.core.framework_variables import LAUNCH_PORT
 from hpc_dl.core.launcher_env import ATTACH, LAUNCH_SOCKET, ROSTER, RankPlacement, node_name
-from hpc_dl.core.verdict import VERDICT_SOCKET
 from hpc_dl.health import accounting, independent_ranks, instrumentation, probe, settings
 from hpc_dl.health.settings import (
     ADDRESS,
@@ -34,6 +33,7 @@ from hpc_dl.health.settings import (
     PARENT,
     SECRET,
     TIMEOUT_SAMPLE,
+    VERDICT_SOCKET,
     collective_timeout,
     hang_timeout,
 )
@@ -71,7 +71,7 @@ def start_monitoring(place: RankPlacement, environ: MutableMapping[str, str]) ->
     # A job that this rank starts has a coordinator and a launcher of its own.
     for name in (ADDRESS, SECRET, VERDICT_SOCKET):
         environ.pop(name, None)
-    if environ.get(ENABLED) == "0":
+    if _is_turned_off(place, environ):
         return
     try:
         link, monitor = _connect(place, inherited, _fork_monitor, _ATTEMPTS)
@@ -95,10 +95,10 @@ def attach_to_monitor(place: RankPlacement, environ: Mapping[str, str]) -> None:
 
     torch's timeouts stay as they are, because the script has been written and run with them.
     """
-    if environ.get(ENABLED) == "0":
+    if _is_turned_off(place, environ):
         return
     parent, _, name = environ.get(PARENT, "").partition(" ")
-    inherited = dict(environ)
+    inherited = {**environ, settings.ATTACHED: "1"}
     if "MASTER_PORT" in environ:  # These may differ between the agents of one torchrun job.
         for variable in ("PMIX_NAMESPACE", "TORCHELASTIC_RESTART_COUNT"):
             inherited.pop(variable, None)
@@ -128,6 +128,14 @@ def respect_timeout(timeout: timedelta) -> None:
         longest = probe.samplers.get(TIMEOUT_SAMPLE, lambda: default)()
         if timeout.total_seconds() > longest:
             probe.samplers[TIMEOUT_SAMPLE] = timeout.total_seconds
+
+
+def _is_turned_off(place: RankPlacement, environ: Mapping[str, str]) -> bool:
+    """Return whether the user has turned the monitor off, and warn if a step timeout needs it."""
+    is_off = environ.get(ENABLED) == "0"
+    if is_off and place.rank == 0 and settings.step_timeout(environ):
+        print(f"hpc-dl: the step timeout has no effect with {ENABLED}=0", file=sys.stderr)
+    return is_off
 
 
 def _warn(place: RankPlacement, error: Exception) -> None:

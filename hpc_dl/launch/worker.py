@@ -293,7 +293,7 @@ def _run_script(arguments: Sequence[str]) -> ExitReport:
     except Interrupted as stop:
         return ExitReport(0, stop.message, resumable=True)
     except SystemExit as stop:
-        return describe_exit(stop.code, stop.__context__)
+        return _describe_exit(stop)
     keep_models(getattr(sys.modules.get("__main__"), "__dict__", {}))
     return ExitReport(0)
 
@@ -435,23 +435,19 @@ def describe_error(error: BaseException) -> ExitReport:
     return ExitReport(1, summary, text[-protocol.TRACEBACK_LIMIT :])
 
 
-def describe_exit(status: object, handled: BaseException | None) -> ExitReport:
+def _describe_exit(stop: SystemExit) -> ExitReport:
     """Describe a call of ``sys.exit``, with the device error that has led to it, if there is one.
 
     Hydra and many scripts catch every exception, print it and exit. That must not prevent a
     restart. Other exceptions are left out, because a usage error should get no traceback.
-
-    Args:
-        status: The argument of the call.
-        handled: The exception that the script was handling.
     """
-    code, message = exit_code(status)
-    if code not in (0, os.EX_TEMPFAIL) and isinstance(handled, Exception):
+    code, message = exit_code(stop.code)
+    if code not in (0, os.EX_TEMPFAIL) and isinstance(stop.__context__, Exception):
         # The cause of the failure may also prevent an import.
         with contextlib.suppress(ImportError, MemoryError, OSError):
             from hpc_dl.launch.restarts.diagnosis import explain_failure
 
-            caught = describe_error(handled)
+            caught = describe_error(stop.__context__)
             if explain_failure(caught.traceback, log="", oom_kill="") is not None:
                 return ExitReport(code, message or caught.summary, caught.traceback)
     return ExitReport(code, message)

@@ -36,6 +36,8 @@ NOT_INITIALIZED = (
 )
 _WARN = "HPC_DL_STALL_WARN_SECONDS"
 _ABORT = "HPC_DL_STALL_ABORT_SECONDS"
+#: Horovod lets a rank wait in `join()`, and has none of the checks that we add to Keras' `fit`.
+_UNLIMITED_IN_HOROVOD = ("join", "fit")
 
 
 class InterruptedOptimizer(Protocol):
@@ -232,11 +234,14 @@ def _apply_horovods_limits(watchdog: stall.StallWatchdog) -> None:
     limit = _horovod_number("HOROVOD_STALL_SHUTDOWN_TIME_SECONDS", 0)
     if "HOROVOD_STALL_CHECK_TIME_SECONDS" in os.environ:
         watchdog.warn_seconds = max(1, warning)  # Horovod's 0 means at once, and ours never.
+        if _WARN not in os.environ and _ABORT not in os.environ:
+            watchdog.unlimited_calls = _UNLIMITED_IN_HOROVOD
     if limit <= 0 or _ABORT in os.environ:
         return
     if limit >= warning:
         watchdog.abort_seconds = limit
-        watchdog.aborts_join = False
+        watchdog.abort_reason = "HOROVOD_STALL_SHUTDOWN_TIME_SECONDS"
+        watchdog.unlimited_calls = _UNLIMITED_IN_HOROVOD
     elif watchdog.rank == 0:
         log.warning(
             "HOROVOD_STALL_SHUTDOWN_TIME_SECONDS=%d is ignored, as in Horovod, because it is less "

@@ -130,22 +130,129 @@ def test_a_script_that_finishes_after_the_warning_does_not_train_again(
     job.ends_as("COMPLETED", 0)
 
 
-@pytest.mark.slow
-def test_the_ranks_of_mp_spawn_save_and_are_watched(cluster: Cluster, tmp_path: Path) -> None:
-    body = "".join(f"    {line}\n" for line in DDP.splitlines())
-    source = (
+def spawned(source: str) -> str:
+    """Return a script that runs ``source`` under `mp.spawn`, and then removes the checkpoint."""
+    body = "".join(f"    {line}\n" for line in source.splitlines())
+    return (
         "def main(rank):\n    os.environ.update(RANK=str(rank), WORLD_SIZE='2')\n"
         f"{body}if __name__ == '__main__':\n    import torch.multiprocessing as mp\n"
-        "    mp.spawn(main, nprocs=2)"
+        "    mp.spawn(main, nprocs=2)\n    if start >= int(sys.argv[1]): os.remove('last.pt')"
     )
+
+
+@pytest.mark.slow
+def test_the_ranks_of_mp_spawn_save_and_are_watched(cluster: Cluster, tmp_path: Path) -> None:
     line = "exec @ --hang-timeout 20 python train.py $1"
-    job = submit(cluster, tmp_path, line, source, WARNED, "--nodes=1", slow_starts=1)
+    job = submit(cluster, tmp_path, line, spawned(DDP), WARNED, "--nodes=1", slow_starts=1)
     (tmp_path / "hang").touch()
     job.warn()
     job.ends_as("COMPLETED", 1)
     assert f"resuming after step {job.saved_steps()[0]}," in job.log
     assert read_restarts(job.run)[-1][1:3] == ("hang", "restart")
     assert read_restarts(job.run)[-1].rank == 1
+
+
+@pytest.mark.slow
+def test_an_abort_under_mp_spawn_restarts_the_job(cluster: Cluster, tmp_path: Path) -> None:
+    """Rank 0 outlives the SIGTERM of its parent, and then loses its peer."""
+    source = DDP.replace("time.sleep(1000)", "os.abort()").replace("SIGUSR1,", "SIGTERM,")
+    (tmp_path / "hang").touch()
+    job = submit(cluster, tmp_path, "ulimit -c 0; @ python train.py 0", spawned(source), "-N1")
+    job.ends_as("COMPLETED", 0)
+    assert causes(job) == [("device error", "restart")]
+
+
+@pytest.mark.slow
+def test_an_idle_server_does_not_end_the_training(cluster: Cluster, tmp_path: Path) -> None:
+    """An inference engine creates a process group, as a child of the script or beside it."""
+    server = (
+        "import time, torch.distributed as dist\n"
+        "dist.init_process_group('gloo', store=dist.HashStore(), rank=0, world_size=1)\n"
+        "open('serving', 'w').close(); time.sleep(1000)"
+    )
+    source = """\
+import torch
+optimizer = torch.optim.SGD([torch.ones(1, requires_grad=True)], 0.1)
+server = subprocess.Popen([sys.executable, "server.py"])
+while not os.path.exists("serving"): optimizer.step(); time.sleep(0.1)
+for _ in range(300): optimizer.step(); time.sleep(0.1)
+assert server.poll() is None
+server.kill()"""
+    jobs = []
+    for name, line in {"child": "python train.py", "beside": "sh -c 'python train.py'"}.items():
+        (tmp_path / name).mkdir()
+        (tmp_path / name / "server.py").write_text(server)
+        jobs.append(submit(cluster, tmp_path / name, f"@ --hang-timeout 15 {line}", source, "-N1"))
+    for job in jobs:
+        job.ends_as("COMPLETED", 0)
+        assert causes(job) == []
+
+
+@pytest.mark.slow
+def test_no_stage_builds_on_one_that_has_hung(cluster: Cluster, tmp_path: Path) -> None:
+    (tmp_path / "hang").touch()
+    (tmp_path / "stages.sh").write_text(
+        f"{TORCHRUN} train.py 0\nmkdir -p next; cd next; {TORCHRUN} ../train.py 0\ntrue"
+    )
+    job = submit(cluster, tmp_path, "@ --hang-timeout 20 bash stages.sh", DDP, "--nodes=1")
+    job.ends_as("COMPLETED", 0)
+    assert causes(job) == [("hang", "restart")]
+    assert [part.count("ready 0") for part in job.log.split("; restarting")] == [1, 2], job.log
+
+
+@pytest.mark.slow
+@pytest.mark.needs("lightning")
+def test_lightning_does_not_load_the_requeue_checkpoint_of_another_task(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    """`fit` chooses its checkpoint before it creates the process group."""
+    source = """\
+import pytorch_lightning as pl, torch
+task = int(os.environ["SLURM_ARRAY_TASK_ID"])
+class Model(pl.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.weight = torch.nn.Parameter(torch.ones(1))
+        self.register_buffer("task", torch.tensor(task))
+    def on_train_start(self): say("ready", start, "own" if self.task == task else "foreign")
+    def training_step(self, batch): time.sleep(0 if start else 0.5); return self.weight.sum()
+    def configure_optimizers(self): return torch.optim.SGD(self.parameters(), 0.1)
+options = dict(logger=False, enable_checkpointing=False, enable_progress_bar=False)
+pl.Trainer(strategy="ddp", devices=1, max_epochs=1, **options).fit(Model(), range(1000))"""
+    line = "exec @ torchrun --standalone train.py"
+    job = submit(cluster, tmp_path, line, source, WARNED, "-N1", "--array=0-1", "-o", "t%a-%A.log")
+    job.wait_for("ready 0", times=2)
+    job.warn()
+    job.wait_for("ready 1", times=2)
+    assert job.log.count("Lightning has saved") == 2, job.log
+    assert "foreign" not in job.log
+
+
+@pytest.mark.slow
+def test_a_node_is_excluded_although_the_requeue_kills_the_shell(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    faulty = 'echo "$SLURMD_NODENAME" >"$HPC_DL_RUN_DIR/slurm/excluded"; exit 75'
+    line = f"@ sh -c 'hostname; [ $SLURM_RESTART_COUNT ] || {{ {faulty}; }}'"
+    job = submit(cluster, tmp_path, line, "", "--nodes=1", "--partition=main")
+    job.ends_as("COMPLETED", 1)
+    first, second = re.findall(r"started on (\w+)", job.log)
+    assert f"ExcNodeList={first}" in cluster.slurm("scontrol", "show", "job", job.id)
+    assert second != first
+
+
+@pytest.mark.slow
+def test_later_commands_do_not_run_beside_a_training_that_is_given_up(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    """The log of earlier starts without a save makes this one the last."""
+    (tmp_path / "run/slurm").mkdir(parents=True)
+    (tmp_path / "run/slurm/unsaved").write_text("1 0\n" * 4)
+    line = "@ --run-dir run srun python train.py\necho END"
+    job = submit(cluster, tmp_path, line, "time.sleep(1000)", "--time=1")
+    job.ends_as("TIMEOUT", 0)
+    assert "giving up after 5 starts" in job.log
+    assert "END" not in job.log
 
 
 @pytest.mark.slow
@@ -209,13 +316,14 @@ def test_an_abort_after_a_save_restarts_the_job(
     cluster: Cluster, tmp_path: Path, prefix: str
 ) -> None:
     def start(name: str, step: int, words: str = "") -> Job:
+        line = f"ulimit -c 0; set -o pipefail; @ {prefix} train.py 0 2>&1 | tee copy.txt"
         abort = (
             f"if (step, world.rank(), begin) == ({step}, 1, 0): "
             f"time.sleep(2); print({words!r}, file=sys.stderr); os.abort()\n        "
         )
         source = NUMPY.replace('"checkpoints"', '"checkpoints", every_steps=20')
         source = source.replace("checkpoint.step(", abort + "checkpoint.step(")
-        return submit(cluster, tmp_path / name, f"ulimit -c 0; @ {prefix} train.py 0", source)
+        return submit(cluster, tmp_path / name, line, source, "--error=%x-%j.err")
 
     late = start("late", 50, "Segmentation fault from GPU at 0xff00, aborting.")
     early = start("early", 5)

@@ -110,6 +110,17 @@ def _is_closed(link: socket.socket) -> bool:
     return True
 
 
+def _due(requests: dict[int, float]) -> dict[int, float]:
+    """Return the requests on which this process acts.
+
+    The user has not asked for that of the clock, so it waits for a handler that needs it.
+    """
+    is_unhandled = isinstance(signal.getsignal(signal.SIGUSR1), DeferredSignal)
+    if len(requests) > 1 or own_clocks or is_unhandled:
+        return {number: when for number, when in requests.items() if number != BY_CLOCK}
+    return requests
+
+
 class StopRequests:
     """Watches the signals of this process, and the file in which the supervisor repeats them.
 
@@ -145,8 +156,10 @@ class StopRequests:
         Args:
             speaks_for_job: Whether to leave a mark that says whether the script has a handler.
         """
-        while not (requests := self._wait()):
+        known = self._wait({})
+        while not (requests := _due(known)):
             time.sleep(POLL_INTERVAL)
+            known = self._wait(known)
         # All ranks act at the same time, because a script's handler may call a collective.
         delay = self._interval + self._margin
         time.sleep(min(delay, max(0.0, min(requests.values()) + delay - time.time())))
@@ -169,40 +182,30 @@ class StopRequests:
         if (ASKED if self._is_attached else ATTACHED) not in os.listdir(self._path.parent):
             self._path.with_name(UNHANDLED).touch()
 
-    def _due_requests(self) -> dict[int, float]:
-        """Return the requests on which this process acts.
-
-        The user has not asked for that of the clock, so it waits for a handler that needs it.
-        """
-        requests = self._read_requests()
-        is_unhandled = isinstance(signal.getsignal(signal.SIGUSR1), DeferredSignal)
-        if len(requests) > 1 or own_clocks or is_unhandled:
-            requests.pop(BY_CLOCK, None)
-        return requests
-
-    def _wait(self) -> dict[int, float]:
-        """Return the requests once any is due, or once the node's reader has exited.
+    def _wait(self, known: dict[int, float]) -> dict[int, float]:
+        """Return the requests once they differ from ``known`` or are due, or the reader has exited.
 
         The rank that holds the node's socket polls the file, and closes the socket to wake the
         others. A rank that cannot use the socket polls by itself.
         """
+        address = f"{self._address}-{len(known)}"
         try:
             with suppress(OSError):
                 link = socket.socket(socket.AF_UNIX)
                 self._link = link
                 link.settimeout(POLL_INTERVAL)
-                if link.connect_ex(self._address):
-                    link.bind(self._address)
+                if link.connect_ex(address):
+                    link.bind(address)
                     link.listen(1024)
                 else:
                     peer_of(link)
                     with suppress(ConnectionError):
-                        while not _is_closed(link):
+                        while not (_is_closed(link) or _due(known)):
                             self._read_signals()
-                    return self._due_requests()
+                    return self._read_requests()
             # Spread the reads of a large job, without drawing from the script's generator.
             time.sleep(self._interval * os.urandom(1)[0] / 256)
-            while not (requests := self._due_requests()):
+            while (requests := self._read_requests()) == known and not _due(known):
                 self._read_signals()  # A script's timer signals would otherwise fill the pipe.
                 time.sleep(self._interval)
             return requests

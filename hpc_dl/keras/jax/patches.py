@@ -13,6 +13,7 @@ from typing import Any
 import keras
 
 from hpc_dl.core.patching import patch
+from hpc_dl.health.instrumentation import observed
 
 _TRAINING = "training on several ranks of JAX"
 
@@ -177,6 +178,7 @@ def call_in_main_thread(callbacks: Any, kind: type[Any]) -> None:
                 callback.on_train_batch_end(batch, logs=numbers)
 
     def on_train_batch_end(batch: int, logs: Any = None) -> None:
+        observed.other_steps += 1  # This bypasses the method that the health monitor wraps.
         if callbacks._executor is None:  # It exists from `on_train_begin` on.
             call_others(batch, logs)
         else:

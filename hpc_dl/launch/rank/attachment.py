@@ -14,6 +14,7 @@ how the start has ended.
 import atexit
 import faulthandler
 import functools
+import itertools
 import os
 import signal
 import sys
@@ -37,13 +38,17 @@ from hpc_dl.core.launcher_env import (
 )
 from hpc_dl.core.patching import patch
 from hpc_dl.health import instrumentation
+from hpc_dl.launch.rank import lightning
 
 if TYPE_CHECKING:
     from hpc_dl.launch.rank.outcome import AttachedRecord
 
 #: The newest checkpoint that this process or an ancestor has loaded before it became a rank.
 _LOADED = "HPC_DL_LOADED_CHECKPOINT"
+#: A dataset may load a file for each sample, so only this many are looked at.
+_MAX_LOADS = 1000
 
+_loads = itertools.count()
 #: The process that has attached itself. A forked child inherits the value.
 _attached = 0
 
@@ -52,12 +57,14 @@ _attached = 0
 def prepare() -> None:
     """Watch for the call with which this process becomes a rank, and for what it loads before."""
     _attach_with_process_group.install()
+    lightning.check_lightnings_checkpoints()  # `fit` chooses one before it creates the group.
     if STARTED_BEFORE in os.environ:
         instrumentation.watch_loads(_note_load)
 
 
 def _note_load(event: instrumentation.FileEvent) -> None:
-    if ATTACH in os.environ and event.action == "read" and event.is_checkpoint:
+    is_load = ATTACH in os.environ and event.action == "read" and event.is_checkpoint
+    if is_load and next(_loads) < _MAX_LOADS:
         os.environ[_LOADED] = max(event.path, os.environ.get(_LOADED, ""), key=_modified)
 
 
@@ -81,16 +88,16 @@ def _attach_with_process_group(c10d: Any) -> None:
     create = c10d._new_process_group_helper
 
     @functools.wraps(create)
-    def create_group(size: int, rank: int, *arguments: Any, **options: Any) -> Any:
+    def create_group(group_size: int, group_rank: int, *arguments: Any, **options: Any) -> Any:
         if not c10d.is_initialized():
             place = find_place()
             # `mp.spawn` sets no variables, and the MPI backend passes no size.
-            attach(replace(place, rank=rank, size=size) if size > 0 else place)
+            attach(replace(place, rank=group_rank, size=group_size) if group_size > 0 else place)
         if _attached == os.getpid() and isinstance(timeout := options.get("timeout"), timedelta):
             from hpc_dl.health.start import respect_timeout
 
             respect_timeout(timeout)
-        return create(size, rank, *arguments, **options)
+        return create(group_size, group_rank, *arguments, **options)
 
     c10d._new_process_group_helper = create_group
 
@@ -100,6 +107,7 @@ def attach(place: RankPlacement) -> None:
 
     Raises:
         Interrupted: An earlier training of this start has stopped on request.
+        SystemExit: An earlier training of this start has hung.
     """
     global _attached
     # Only the main thread can set up signals. Without that, the process is left to the relay.
@@ -120,7 +128,7 @@ def attach(place: RankPlacement) -> None:
 def _set_up(path: Path, place: RankPlacement) -> None:
     from hpc_dl.core.stopping.stop_requests import SHELL_IGNORES
     from hpc_dl.health.start import attach_to_monitor
-    from hpc_dl.launch.rank import lightning, outcome, resume_guard
+    from hpc_dl.launch.rank import outcome, resume_guard
 
     if SHELL_IGNORES in os.environ and signal.getsignal(signal.SIGUSR1) is signal.SIG_IGN:
         signal.signal(signal.SIGUSR1, signal.SIG_DFL)  # Our shell has ignored it, not the user.
@@ -142,7 +150,8 @@ def _report_ending(record: "AttachedRecord", place: RankPlacement) -> None:
     """Tell the record how the script ends, which no runner of ours is there to see."""
     from hpc_dl.launch.protocol import ExitReport
     from hpc_dl.launch.rank import resume_guard
-    from hpc_dl.launch.worker import describe_error, describe_exit
+    from hpc_dl.launch.rank.script import exit_code
+    from hpc_dl.launch.worker import describe_error
 
     process = os.getpid()
     previous = sys.excepthook
@@ -163,9 +172,10 @@ def _report_ending(record: "AttachedRecord", place: RankPlacement) -> None:
 
     def on_exit(status: object) -> None:
         # Hydra and `mp.spawn` catch every exception, and call `sys.exit`.
-        report = describe_exit(status, sys.exception())
-        if report.traceback:
-            end(report)
+        code, _ = exit_code(status)
+        handled = sys.exception()
+        if code not in (0, os.EX_TEMPFAIL) and isinstance(handled, Exception):
+            end(replace(describe_error(handled), code=code))
 
     sys.excepthook = on_error
     patches.watch_exits(on_exit)

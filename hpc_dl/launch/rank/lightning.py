@@ -26,7 +26,8 @@ from hpc_dl.health import independent_ranks
 log = logging.getLogger("hpc_dl")
 
 _PACKAGES = ("lightning.pytorch", "pytorch_lightning")
-_CHECKPOINTS = "trainer.connectors.checkpoint_connector._CheckpointConnector"
+_CONNECTOR = "trainer.connectors.checkpoint_connector"
+_CHECKPOINTS = f"{_CONNECTOR}._CheckpointConnector"
 _SIGNALS = "trainer.connectors.signal_connector._SignalConnector"
 #: How often and how long a validating rank waits for the others after a stop request.
 _PAUSES, _PAUSE_SECONDS = 3, 10.0
@@ -116,24 +117,29 @@ def save_lightning_on_request() -> None:
     handler, as it does in a job from ``hpc-dl submit``. Its handler would also requeue the job,
     even a cancelled one, so ours saves the same file and leaves the requeue to the supervisor.
     """
-    _check_checkpoints.install()
+    check_lightnings_checkpoints()
     _save_on_request.install()
 
 
+def check_lightnings_checkpoints() -> None:
+    """Keep the requeue checkpoints of different runs apart. Call it before ``Trainer.fit``."""
+    _check_checkpoints.install()
+
+
+# A wrapped rank installs this during `import torch`, when Lightning's package may be half imported.
 @patch(
-    *_PACKAGES,
+    *(f"{package}.{_CONNECTOR}" for package in _PACKAGES),
     replaces=[
-        f"{_CHECKPOINTS}._hpc_resume_path",
-        f"{_CHECKPOINTS}._select_ckpt_path",
-        f"{_CHECKPOINTS}.dump_checkpoint",
-        f"{_CHECKPOINTS}.resume_start",
+        "_CheckpointConnector._hpc_resume_path",
+        "_CheckpointConnector._select_ckpt_path",
+        "_CheckpointConnector.dump_checkpoint",
+        "_CheckpointConnector.resume_start",
     ],
     feature="the check of whose checkpoint a Trainer loads, or its save on a stop request",
 )
-def _check_checkpoints(package: Any) -> None:
-    kind = package.trainer.connectors.checkpoint_connector._CheckpointConnector
-    _note_ckpt_path(kind)
-    _keep_runs_apart(kind)
+def _check_checkpoints(module: Any) -> None:
+    _note_ckpt_path(module._CheckpointConnector)
+    _keep_runs_apart(module._CheckpointConnector)
 
 
 @patch(
@@ -149,7 +155,7 @@ def _check_checkpoints(package: Any) -> None:
 )
 def _save_on_request(package: Any) -> None:
     # Other runs would load a checkpoint that is not kept apart. That patch warns for both.
-    if not _check_checkpoints.problem(package.__name__):
+    if not _check_checkpoints.problem(f"{package.__name__}.{_CONNECTOR}"):
         _handle_signal(package.trainer.connectors.signal_connector._SignalConnector)
 
 

@@ -135,10 +135,13 @@ class AttachedRecord:
         Raises:
             Interrupted: An earlier training has stopped on request, so this one would build on
                 unfinished weights.
+            SystemExit: An earlier training has hung, with the same consequence.
         """
         from hpc_dl.core.stopping.children import protect_children
 
         is_rank_0 = self._place.rank == 0
+        if is_rank_0 and not self._is_relaunched and self._has_hung():
+            raise SystemExit("hpc-dl: this training does not start, because an earlier one hung")
         if self._takes_requests:
             if self._requests.has_requests() and self._has(run_files.STOPPED, run_files.SAVED):
                 text = "this training does not start, because the job has stopped to be requeued"
@@ -156,8 +159,8 @@ class AttachedRecord:
         _remove(self._marks / run_files.STOPPED)
         with suppress(OSError):
             (self._marks / run_files.TRAINING).touch()
-            if self._is_relaunched:
-                (self._marks / run_files.RELAUNCHED).write_text(f"{time.time():.3f}")
+            if self._is_relaunched or not self._has(run_files.LAUNCHED):
+                (self._marks / run_files.LAUNCHED).write_text(f"{time.time():.3f}")
             (self._marks / run_files.ATTACHED).touch(exist_ok=False)
             return True
         return False
@@ -176,6 +179,17 @@ class AttachedRecord:
             if not report.code:
                 _remove(self._marks / run_files.TRAINING)
         return not (report.code or was_stopped)
+
+    def _has_hung(self) -> bool:
+        """Return whether the monitor has ended an earlier training of this start."""
+        from hpc_dl.health.records import read_hangs
+
+        try:
+            since = float((self._marks / run_files.LAUNCHED).read_text())
+        except (OSError, ValueError):
+            return False
+        hangs = read_hangs(self._path.parents[1])
+        return any(hang.state == "ended" and hang.time >= since for hang in hangs)
 
     def _has(self, *names: str) -> bool:
         try:

@@ -19,7 +19,7 @@ from pathlib import Path
 
 from hpc_dl.core import run_files
 from hpc_dl.core.json_lines import append_line, parse_object, read_log
-from hpc_dl.core.launcher_env import MIRROR, STARTED_BEFORE, real_path
+from hpc_dl.core.launcher_env import MIRROR, STARTED_BEFORE, WORKER_PROCESS, real_path
 from hpc_dl.health.instrumentation import FileEvent, observed, watch_files, watch_keras, watch_steps
 from hpc_dl.health.settings import run_directory
 from hpc_dl.launch.protocol import ExitWithMessage
@@ -113,12 +113,17 @@ class ResumeGuard:
             return
         if self._unread:
             self._written.add(event.path)
-            if real_path(event.path) in self._unread:
+            if real_path(event.path) in self._unread and not self._has_started_ranks():
                 self._refuse(event)
         is_checkpoint = event.is_checkpoint or event.source in self._recorded
         is_checkpoint = is_checkpoint or _MANIFEST.fullmatch(event.path) is not None
         if event.action != "remove" and is_checkpoint and _has_trained():
             self._note_save(event.path)
+
+    def _has_started_ranks(self) -> bool:
+        """Return whether this is a worker whose ranks, as of ``mp.spawn``, have their own guard."""
+        is_worker = os.environ.get(WORKER_PROCESS) == str(os.getpid())
+        return is_worker and (self._run / "slurm" / run_files.MARKS / run_files.ATTACHED).exists()
 
     def _is_earlier_state(self, event: FileEvent) -> bool:
         """Return whether a file is one that an earlier start has written while it was training.
@@ -147,6 +152,7 @@ class ResumeGuard:
 
     def _note_save(self, path: str) -> None:
         has_started_over = bool(self._unread) and self._must_resume
+        has_started_over = has_started_over and not self._has_started_ranks()
         if path not in self._recorded:
             self._recorded.add(path)
             run = os.path.realpath(self._run)

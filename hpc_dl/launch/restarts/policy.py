@@ -8,7 +8,7 @@ from typing import Mapping, NamedTuple, Optional
 
 from hpc_dl.core.run_files import RESTARTS
 from hpc_dl.launch.restarts.diagnosis import Failure, describe_exclusions
-from hpc_dl.launch.restarts.ending import FAILED, NODE_FAILURE, RECOVERABLE, Ending
+from hpc_dl.launch.restarts.ending import FAILED, LAUNCH_FAILURE, NODE_FAILURE, RECOVERABLE, Ending
 
 #: The actions of `decide`: end the job, requeue it, or rerun its script in the same allocation.
 END, REQUEUE, RESTART = "end", "requeue", "restart"
@@ -81,7 +81,7 @@ def decide(
             return Decision(END, reason, ending.code)
         reason += " after a save"
 
-    may_be_bug = is_recovery and not faulty
+    may_be_bug = is_recovery and not faulty and ending.cause != LAUNCH_FAILURE
     if restarts.used + restarts.recoveries >= restarts.allowed:
         verb = "restarted" if is_recovery else "requeued"
         noun = "restart" if restarts.allowed == 1 else "restarts"

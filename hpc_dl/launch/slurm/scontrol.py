@@ -240,14 +240,14 @@ def call(*command: str) -> Optional[str]:
         time.sleep(10)
 
 
-def try_call(*command: str) -> Optional[str]:
+def try_call(*command: str, stdin: Optional[bytes] = None) -> Optional[str]:
     """Run a command once, and return its stdout, or None if it fails or times out."""
     pipe = subprocess.PIPE
     # `hpc-dl submit` rejects invalid values. Here, one must not prevent a requeue.
     given = os.environ.get("HPC_DL_SLURM_TIMEOUT", "")
     timeout = int(given) if given.isdecimal() and 0 < int(given) <= 86400 else 60
     try:
-        done = subprocess.run(command, stdout=pipe, stderr=pipe, timeout=timeout)
+        done = subprocess.run(command, input=stdin, stdout=pipe, stderr=pipe, timeout=timeout)
     except (OSError, subprocess.TimeoutExpired):
         return None
     # Slurm refuses to requeue a job that it has requeued itself.

@@ -113,6 +113,8 @@ CHECK_DEVICES = "HPC_DL_CHECK_DEVICES"
 KILL_TIMEOUT = 120.0
 #: Without ``exec``, the job is requeued this many seconds before its time limit at the latest.
 LAST_SECONDS = 3.0
+#: Without ``exec``, ``hpc-dl cancel`` sends no signal, and its mark is looked for this often.
+CANCEL_POLL_SECONDS = 3.0
 SIGNALS = (signal.SIGUSR1, signal.SIGTERM, signal.SIGCHLD)
 STOP_FILE = os.path.join(MARKS, run_files.STOP)
 CANCEL_FILE = os.path.join(MARKS, run_files.CANCEL)
@@ -136,6 +138,8 @@ class Supervisor:
         self.nodes = ",".join(environ[name] for name in parts if environ.get(name))
         self.signalled = self.requeued = False
         self.lost_nodes: List[str] = []
+        self.needed_nodes = ""
+        """The failed nodes of which the log has said that they stay."""
         self.time_limit: float = options.time_limit
         self.has_asked_by_clock = False
         self.is_out_of_time = False
@@ -143,12 +147,13 @@ class Supervisor:
         """Whether a warning has arrived that is due at ``--earliest-stop``."""
         self.is_stuck = False
         """Whether the ranks of a hung job have outlived their kill, and so still hold its nodes."""
-        self.evidence, self.log_offset = Evidence(options.run), 0
+        self.evidence = Evidence(options.run)
+        self.script: Optional[subprocess.Popen[bytes]] = None
         self.verdict: Optional[VerdictListener] = None
         """Hears of a hang even if the run directory cannot be written."""
         # Behind a pipe, the output is read from the batch script's, which `supervise` has linked.
-        logs = (LOG, *(os.path.join(options.run, name) for name in ("job.err", "job.log")))
-        self.log_path = next(filter(os.path.isfile, logs), LOG)
+        linked = {os.path.realpath(os.path.join(options.run, x)) for x in ("job.err", "job.log")}
+        self.log_offsets = dict.fromkeys([LOG] if os.path.isfile(LOG) else sorted(linked), 0)
         self.ending: Optional[Ending] = None
         """The verdict on the last start of the job script, which `record_ending` stores."""
 
@@ -311,12 +316,13 @@ class Supervisor:
             os.mkdir(self.path(MARKS))
         self.append(STOP_FILE)  # While it is empty, the job script signals the ranks itself.
         self.append(CANCEL_FILE)
-        self.evidence, self.log_offset = Evidence(self.options.run), file_size(self.log_path)
+        self.evidence = Evidence(self.options.run)
+        self.log_offsets = {path: file_size(path) for path in self.log_offsets}
         self.has_asked_by_clock = False
         if self.verdict is not None:
             self.verdict.close()
         self.verdict = VerdictListener()
-        script = self.start_script(self.verdict.variables)
+        script = self.script = self.start_script(self.verdict.variables)
         deadline = failed_at = float("inf")
         has_warned = False
         while True:
@@ -328,7 +334,8 @@ class Supervisor:
             self.follow_clock()
             if self.is_out_of_time:
                 return None
-            pause = min(KILL_TIMEOUT / 8, max(0.0, self.next_alarm() - time.time()))
+            pause = CANCEL_POLL_SECONDS if self.options.in_shell else KILL_TIMEOUT / 8
+            pause = min(pause, max(0.0, self.next_alarm() - time.time()))
             waited = signal.sigtimedwait(SIGNALS, pause)
             # If this process was suspended past the timeout, CPython returns uninitialized memory.
             if waited is None or waited.si_signo not in SIGNALS:
@@ -401,10 +408,10 @@ class Supervisor:
 
     def hang(self) -> Optional[Failure]:
         """Return the hang for which the ranks were killed, unless torchrun has restarted them."""
-        relaunched = 0.0
+        since = 0.0
         with suppress(ValueError):
-            relaunched = float(self.read(os.path.join(MARKS, run_files.RELAUNCHED)))
-        return self.evidence.hang(relaunched, self.verdict.poll() if self.verdict else None)
+            since = float(self.read(os.path.join(MARKS, run_files.LAUNCHED)))
+        return self.evidence.hang(since, self.verdict.poll() if self.verdict else None)
 
     def is_early_warning(self) -> bool:
         """Return whether a stop request precedes ``--earliest-stop``, and can wait until then."""
@@ -584,7 +591,10 @@ class Supervisor:
 
     def read_log(self) -> str:
         """Return the end of this start's output."""
-        return read_text(self.log_path, max(self.log_offset, file_size(self.log_path) - LOG_BYTES))
+        return "".join(
+            read_text(path, max(offset, file_size(path) - LOG_BYTES))
+            for path, offset in self.log_offsets.items()
+        )
 
     def first_error(self) -> Dict[str, Any]:
         """Return the report of the first rank that has failed, which is empty if there is none."""
@@ -742,7 +752,7 @@ class Supervisor:
                 if has_bad_node or is_near_requeue_limit(self.start):
                     by_slurm = False
                     self.append("extra-start", self.id)
-            if not (self.requeued or by_slurm or call("scontrol", "requeue", self.job) is not None):
+            if not (self.requeued or by_slurm or self.ask_for_requeue()):
                 reason = "Slurm refused to requeue the job"
                 if not self.options.own_script:
                     reason += "; run `hpc-dl resume`, or use --template chain"
@@ -754,6 +764,17 @@ class Supervisor:
         if self.options.in_shell and not state.ending:
             self.hold_shell()
         return os.EX_TEMPFAIL
+
+    def ask_for_requeue(self) -> bool:
+        """Requeue the job, and return whether Slurm has accepted that."""
+        if self.options.in_shell:
+            # The requeue kills the shell and this process with it, and only a pending job's exclude
+            # list can be changed. One scontrol sends both requests before Slurm's signal arrives.
+            update = " ".join(self.exclusion(self.job))
+            both = f"requeue {self.job}\n{update}\n".encode()
+            if update and try_call("scontrol", stdin=both) is not None:
+                return True
+        return call("scontrol", "requeue", self.job) is not None
 
     def hold_shell(self) -> None:
         """Wait until Slurm ends this start, so that the batch script's later lines do not run."""
@@ -800,6 +821,8 @@ class Supervisor:
             try_call("scancel", "--state=PENDING", *self.chain())
         if is_cancelled:  # Slurm then records the job as cancelled, which satisfies no `afterok`.
             try_call("scancel", self.job)
+        if self.is_out_of_time and self.script is not None:
+            self.script.wait()  # The batch script's later lines must not run beside the ranks.
         return exit_code
 
     def record_ending(self, message: str) -> None:
@@ -844,20 +867,25 @@ class Supervisor:
 
     def exclude_failed_nodes(self, jobs: str) -> None:
         """Add the failed and straggling nodes that the run can spare to the jobs' exclude list."""
+        update = self.exclusion(jobs)
+        if update and try_call("scontrol", *update) is None:
+            command = " ".join(update)
+            write(f"`scontrol {command}` failed, so the next start may use these nodes")
+
+    def exclusion(self, jobs: str) -> List[str]:
+        """Return the arguments with which scontrol excludes those nodes, if there are any."""
         failed = self.read(EXCLUDED).split()
         avoided = sorted(self.avoided_nodes(), key=lambda name: name not in failed)
         if not avoided:
-            return
+            return []
         earlier = expand_nodes(self.options.exclude) if self.options.exclude else []
         nodes = dispensable_nodes(self.job, avoided, expand_nodes(self.nodes), earlier)
         needed = ", ".join(name for name in avoided if name not in nodes)
-        if needed:
+        if needed and needed != self.needed_nodes:
+            self.needed_nodes = needed
             write(f"not excluding {needed}, because the job might then never find enough nodes")
-        if nodes:
-            listed = ",".join([*filter(None, [self.options.exclude]), *nodes])
-            update = ("scontrol", "update", f"JobId={jobs}", f"ExcNodeList={listed}")
-            if try_call(*update) is None:
-                write("`{}` failed, so the next start may use these nodes".format(" ".join(update)))
+        listed = ",".join([*filter(None, [self.options.exclude]), *nodes])
+        return ["update", f"JobId={jobs}", f"ExcNodeList={listed}"] if nodes else []
 
     def log(self, text: str) -> None:
         """Write a line to the job's log and to the history that ``hpc-dl status`` shows."""

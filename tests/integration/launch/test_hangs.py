@@ -328,8 +328,8 @@ import keras, numpy as np
 import hpc_dl.keras as hvd
 hvd.init()
 class Slow(keras.callbacks.Callback):
-    def on_test_batch_end(self, *_): time.sleep(1)
-    def on_epoch_end(self, *_): print("validated"); retry()
+    def on_test_batch_end(self, batch, logs=None): time.sleep(1)
+    def on_epoch_end(self, epoch, logs=None): print("validated"); retry()
 model = keras.Sequential([keras.Input([4]), keras.layers.Dense(1)])
 model.compile(hvd.DistributedOptimizer(keras.optimizers.SGD()), "mse")
 hvd.broadcast_variables(model.weights, 0)
@@ -368,7 +368,13 @@ print("validated"); retry()
     [
         pytest.param(KERAS, 2, "KERAS_BACKEND=tensorflow", id="keras"),
         pytest.param(KERAS, 1, "TF_USE_LEGACY_KERAS=0", id="keras alone"),
-        pytest.param(TENSORFLOW, 1, "HPC_DL_COMM=auto", id="graph alone"),
+        pytest.param(
+            KERAS.replace("callbacks=[", "callbacks=[hvd.callbacks.MetricAverageCallback(), "),
+            2,
+            "KERAS_BACKEND=jax",
+            id="keras on jax",
+            marks=pytest.mark.needs("jax"),
+        ),
         pytest.param(
             TENSORFLOW, 2, "HPC_DL_COMM=horovod", id="graph", marks=pytest.mark.needs("horovod")
         ),

@@ -1,6 +1,9 @@
 """What hpc_dl replaces in the real libraries, and what happens when one of them changes."""
 
 import json
+import os
+import subprocess
+import sys
 from pathlib import Path
 
 import patch_probes
@@ -75,3 +78,17 @@ def test_a_changed_dynamo_affects_only_compiled_calls_of_hpc_dl(
     done = launch(RENAMED, ranks=1)
     assert (done.code, done.out.split()) == (0, ["UnsupportedError"] * 2), done.err
     assert [part.count("current_tx is missing") for part in done.err.split("trained")] == [0, 1]
+
+
+def test_the_group_helper_of_a_supervised_job_takes_torchs_keywords(tmp_path: Path) -> None:
+    """Libraries call it for a second world, such as that of an inference engine."""
+    script = """
+import datetime, torch.distributed as dist
+dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+dist.distributed_c10d._new_process_group_helper(
+    group_size=1, group_rank=0, global_ranks_in_group=[], backend="gloo", store=dist.HashStore(),
+    group_name="second", timeout=datetime.timedelta(seconds=60),
+)"""
+    environ = os.environ | {"HPC_DL_ATTACH": str(tmp_path / "outcome"), "HPC_DL_MONITOR": "0"}
+    command = [sys.executable, "-c", script]
+    subprocess.run(command, env=environ, cwd=tmp_path, timeout=120, check=True)

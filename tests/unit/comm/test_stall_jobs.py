@@ -301,9 +301,16 @@ def test_horovods_variables_follow_its_rules(
     assert run_threads(1, limits) == [expected]
 
 
-def test_horovods_limit_spares_a_rank_that_has_joined(run: Run) -> None:
-    """Horovod scripts call ``join()`` to wait for the validation of rank 0."""
-    join = "world.current().group.join()\n"
+@pytest.mark.parametrize(
+    "join",
+    [
+        "world.current().group.join()\n",
+        "with world.current().group.operation('fit', 'replica guard'): pass\n",
+    ],
+)
+def test_horovods_limit_spares_the_waits_that_it_spares_in_horovod(run: Run, join: str) -> None:
+    """Scripts call ``join()`` to wait for rank 0, and ``fit`` has no checks of ours in Horovod."""
     variables = {"HPC_DL_AS_HOROVOD": "1", CHECK: "1", SHUTDOWN: "2"}
     outcome = run(f"time.sleep(3)\n{join}time.sleep(1000)", f"{join}comm.barrier()", **variables)
-    assert re.search(r"in barrier.*rank 1 has not.*stall abort", outcome.text), outcome.text
+    assert re.search(rf"in barrier.*rank 1 has not.*{SHUTDOWN}", outcome.text), outcome.text
+    assert not re.search(r"waited \d+ s in (join|fit)", outcome.text)

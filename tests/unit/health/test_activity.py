@@ -66,6 +66,10 @@ def test_work(case: dict) -> None:
         pytest.param({}, id="blocked"),
         pytest.param({"threads": Usage(cpu=0.04), "answers": False}, id="waiting for the GIL"),
         pytest.param({"threads": BUSY, "threads_spin": True}, id="Horovod's idle cycles"),
+        pytest.param(
+            {"main": Usage(read=1 << 17), "waiting": True, "threads_spin": True},
+            id="receiving their messages while waiting in MPI",
+        ),
         pytest.param({"main": Usage(cpu=0.0004), "sleeps": 1}, id="polling once a second"),
         pytest.param({"main": Usage(cpu=0.045), "sleeps": 850}, id="polling every millisecond"),
         pytest.param({"is_runnable": True, "sleeps": 50}, id="polling on an overloaded node"),

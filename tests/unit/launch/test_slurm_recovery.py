@@ -228,8 +228,8 @@ def test_a_step_that_slurm_could_not_launch_is_retried(job: Job, code: int) -> N
     fails = f'echo "{text}" >>"$HPC_DL_RUN_DIR/job.log"; exit {code}'
     job.run.mkdir()
     (job.run / "job.log").touch()
-    assert job.start(starts(fails, ranks("finished")))[:2] == (0, "finished")
-    assert [entry[1:3] for entry in read_restarts(job.run)] == [("launch failure", RESTART)]
+    assert job.start(starts(fails, fails, ranks("finished")))[:2] == (0, "finished")
+    assert [entry[1:3] for entry in read_restarts(job.run)] == [("launch failure", RESTART)] * 2
 
 
 def test_a_job_that_always_hangs_ends(job: Job) -> None:

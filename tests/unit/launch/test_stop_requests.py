@@ -11,6 +11,7 @@ import pytest
 from waiting import wait_until
 
 from hpc_dl.core.processes import start_time
+from hpc_dl.core.run_files import BY_CLOCK
 
 pytestmark = pytest.mark.system
 
@@ -66,6 +67,37 @@ def test_one_rank_of_a_node_polls_and_another_takes_over(tmp_path: Path) -> None
         assert wait_until(lambda: max(reads(1), reads(2)) > 3, TIMEOUT)
         (tmp_path / "stop").write_text(f"{signal.SIGUSR1:d} {time.time()}\n")
         assert [rank.wait(TIMEOUT) for rank in ranks[1:]] == [0, 0]
+    finally:
+        (tmp_path / "end").touch()
+        for rank in ranks:
+            rank.kill()
+            rank.wait()
+
+
+def test_the_clocks_request_reaches_a_rank_although_the_poller_ignores_it(tmp_path: Path) -> None:
+    """The parent of `mp.spawn` polls for its node, and has no handler."""
+    ignores = RANK.replace(
+        "signal.signal(signal.SIGUSR1, lambda *_: received.append(1))",
+        "stop_requests.defer_signal(signal.SIGUSR1)",
+    )
+    environment = os.environ | {"HPC_DL_STOP_FILE": "stop", "SLURM_JOB_ID": str(os.getpid())}
+    ranks = []
+
+    def reads(number: int) -> int:
+        path = tmp_path / f"reads-{number}"
+        return path.stat().st_size if path.exists() else -1
+
+    try:
+        for number, source in enumerate((ignores, ignores, RANK)):
+            command = [sys.executable, "-c", source, str(number)]
+            ranks.append(subprocess.Popen(command, cwd=tmp_path, env=environment))
+            assert wait_until(lambda: reads(0) > 0 and reads(len(ranks) - 1) >= 0, TIMEOUT)
+        (tmp_path / "stop").write_text(f"{BY_CLOCK} {time.time()}\n")
+        assert ranks[2].wait(20) == 0
+        assert wait_until(lambda: reads(1) > 0, TIMEOUT)
+        before = reads(0), reads(1)
+        assert wait_until(lambda: reads(0) + reads(1) > sum(before) + 30, TIMEOUT)
+        assert min(reads(0) - before[0], reads(1) - before[1]) <= 3  # Only one of them polls on.
     finally:
         (tmp_path / "end").touch()
         for rank in ranks:
