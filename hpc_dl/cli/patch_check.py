@@ -12,7 +12,7 @@ from hpc_dl.errors import MissingComponentError
 MODULES = (
     *("core.patches", "core.stopping.children", "health.instrumentation", "launch.rank.lightning"),
     *("torch.patches", "torch.sync.patches", "torch.parallel.patches", "torch.pipelining.patches"),
-    *("launch.rank.attachment", "torch.lightning.patches"),
+    *("launch.rank.attachment", "launch.rank.lightning_guard", "torch.lightning.patches"),
     *("tensorflow.patches", "keras.patches", "keras.callbacks.patches", "keras.jax.patches"),
 )
 #: For each adapter, the libraries of which it needs one.

@@ -67,6 +67,8 @@ STARTED_BEFORE = "HPC_DL_STARTED_BEFORE"
 LAUNCH_SOCKET = "HPC_DL_LAUNCH_SOCKET"
 #: Set for the processes of a Slurm job that the supervisor runs.
 SUPERVISOR = "HPC_DL_SUPERVISOR"
+#: The file that the supervisor reads when the ranks have ended.
+OUTCOME_FILE = "HPC_DL_OUTCOME"
 #: The ID of that job, if its supervisor accepts ranks that attach themselves.
 SUPERVISED_JOB = "HPC_DL_SUPERVISED_JOB"
 #: The job's outcome file, for a process that may yet become such a rank.

@@ -33,6 +33,7 @@ from hpc_dl.core.launcher_env import (
     ATTACH,
     ELASTIC,
     EXPECTED_SIZE,
+    OUTCOME_FILE,
     ROSTER,
     SUPERVISOR,
     WORKER_PROCESS,
@@ -60,7 +61,7 @@ from hpc_dl.health.start import start_monitoring
 from hpc_dl.launch import protocol
 from hpc_dl.launch.processes import core_sharing_variables, die_with_parent
 from hpc_dl.launch.protocol import ExitReport, ExitWithMessage, Handshake, Stream
-from hpc_dl.launch.rank import as_horovod, keeper, lightning, outcome, resume_guard, script
+from hpc_dl.launch.rank import as_horovod, keeper, lightning_guard, resume_guard, script
 from hpc_dl.launch.rank.script import exit_code
 
 #: The module that runs a submitted shell script.
@@ -92,11 +93,15 @@ def main(arguments: Sequence[str]) -> None:
     error: BaseException | None = None
     process = os.getpid()
     earlier_kills = oom_kills()
-    batch = outcome.take_path(os.environ)
-    record = None if batch is None else outcome.RankRecord(batch, os.environ)
     os.environ.pop(ATTACH, None)  # Whoever has started this worker looks after its script.
-    if batch is not None and ROSTER not in os.environ and outcome.invite_ranks(batch, os.environ):
-        os.environ[WORKER_PROCESS] = str(process)
+    record = None
+    if OUTCOME_FILE in os.environ:  # Only a supervised Slurm job needs these modules.
+        from hpc_dl.launch.rank import outcome
+
+        if (batch := outcome.take_path(os.environ)) is not None:
+            record = outcome.RankRecord(batch, os.environ)
+            if ROSTER not in os.environ and outcome.invite_ranks(batch, os.environ):
+                os.environ[WORKER_PROCESS] = str(process)
     speaks_for_job = False
     assign_rank(os.environ)
     keeper_link = os.environ.pop(keeper.VARIABLE, None)
@@ -113,6 +118,8 @@ def main(arguments: Sequence[str]) -> None:
 
             protect_children()  # The launcher's request to save also reaches this rank's children.
         if record is not None:
+            from hpc_dl.launch.rank import lightning
+
             record.begin(place)
             lightning.save_lightning_on_request()
         if place.rank == 0:
@@ -184,7 +191,7 @@ def _prepare(place: RankPlacement, expected: int, is_shell: bool = False) -> Non
     _set_framework_variables(place, os.environ)
     if (place.size or 1) > 1:
         mark_rank("started", os.environ)
-        lightning.guard_lightning()
+        lightning_guard.guard_lightning()
     as_horovod.install()
     if "HPC_DL_SNAPSHOT" in os.environ:
         from hpc_dl.launch.snapshot import activation

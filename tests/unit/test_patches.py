@@ -416,6 +416,7 @@ EXEMPT = {
     "hpc_dl/launch/snapshot/reader.py",  # It must run without the package.
     "hpc_dl/health/instrumentation.py",
     "hpc_dl/launch/rank/lightning.py",
+    "hpc_dl/launch/rank/lightning_guard.py",
     "hpc_dl/former_names.py",  # It changes only this package's modules.
     "hpc_dl/launch/slurm/supervisor.py",  # So does this.
 }

@@ -16,7 +16,14 @@ from typing import Literal
 
 from hpc_dl.core import run_files
 from hpc_dl.core.files import anonymous_file
-from hpc_dl.core.launcher_env import ATTACH, ROSTER, SUPERVISED_JOB, RankPlacement, find_place
+from hpc_dl.core.launcher_env import (
+    ATTACH,
+    OUTCOME_FILE,
+    ROSTER,
+    SUPERVISED_JOB,
+    RankPlacement,
+    find_place,
+)
 from hpc_dl.core.stopping import shutdown
 from hpc_dl.core.stopping.stop_requests import (
     SHELL_IGNORES,
@@ -30,7 +37,7 @@ from hpc_dl.health.threads import start_hidden
 from hpc_dl.launch.protocol import TRACEBACK_LIMIT, ExitReport
 
 #: Names the file that ``launch/slurm/supervisor.py`` reads when the ranks have ended.
-VARIABLE = "HPC_DL_OUTCOME"
+VARIABLE = OUTCOME_FILE
 #: The name of a file that an attached rank keeps open, by which the relay recognizes it.
 RANK_FILE = "hpc-dl-attached-rank"
 

@@ -1,7 +1,7 @@
 """Patches of Lightning's internals.
 
-More are in ``hpc_dl.launch.rank.lightning``: they apply to scripts that do not import hpc_dl, so
-the launcher installs them without importing torch or Lightning.
+More are in ``hpc_dl.launch.rank``: they apply to scripts that do not import hpc_dl, so the
+launcher installs them without importing torch or Lightning.
 """
 
 import functools

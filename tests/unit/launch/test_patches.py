@@ -3,7 +3,7 @@
 import pytest
 
 from hpc_dl.errors import LaunchError
-from hpc_dl.launch.rank import lightning as patches
+from hpc_dl.launch.rank import lightning_guard as patches
 
 pytestmark = pytest.mark.system
 
