@@ -657,6 +657,8 @@ class Supervisor:
         error, node, rank = first.get("error", ""), first.get("node", ""), first.get("rank")
         oom_kill = self.evidence.oom_kill() or slurm_oom_kill(log)
         failure = self.hang() or explain_failure(error, log, oom_kill, node, rank)
+        # torchrun's restart after a hang often fails on what the first attempt left in its store.
+        failure = failure or self.evidence.hang(0.0, self.verdict.poll() if self.verdict else None)
         if failure is not None:
             return failure
         if not error:
