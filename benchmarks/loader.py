@@ -2,12 +2,18 @@
 
 Each sample is a JPEG that is decoded, cropped and flipped at random. An epoch includes the start
 of its workers. The CPU time includes theirs, and depends less on other load than the wall time.
+
+The first batch of a long epoch is timed in a fork, from the loader's creation on. Its memory is the
+growth of the fork's peak resident size. A shuffled epoch needs memory in both loaders, so that of
+10^9 samples is left out.
 """
 
 import argparse
 import io
+import multiprocessing
 import os
 import random
+import resource
 import statistics
 import time
 import warnings
@@ -15,7 +21,7 @@ import warnings
 import numpy as np
 import torch
 from PIL import Image
-from torch.utils.data import DataLoader, Dataset, TensorDataset
+from torch.utils.data import DataLoader, Dataset, RandomSampler, SubsetRandomSampler, TensorDataset
 
 import hpc_dl.torch as hvd
 
@@ -73,6 +79,34 @@ def compare(title: str, data: Dataset, workers: int, rounds: int) -> None:
         )
 
 
+def first_batch(is_ours: bool, order: str, samples: int) -> tuple[float, float]:
+    """Return the seconds and the MB that it takes to create a loader and to get its first batch."""
+    data = range(samples)
+    sampler = {
+        "sequential": None,
+        "with replacement": RandomSampler(data, replacement=True),
+        "shuffled": RandomSampler(data),
+        "custom": SubsetRandomSampler(data),
+    }[order]
+    before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+    begin = time.perf_counter()
+    next(iter((hvd.DataLoader if is_ours else DataLoader)(data, BATCH_SIZE, sampler=sampler)))
+    seconds = time.perf_counter() - begin
+    return seconds, (resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before) / 1024
+
+
+def compare_first_batches() -> None:
+    """Print the time and the memory to the first batch of long epochs."""
+    for order in ("sequential", "with replacement", "shuffled", "custom"):
+        for power in (6, 7) if order in ("shuffled", "custom") else (6, 7, 9):
+            results = []
+            for is_ours in (True, False):
+                with multiprocessing.get_context("fork").Pool(1) as pool:
+                    seconds, size = pool.apply(first_batch, (is_ours, order, 10**power))
+                results.append(f"{seconds:.3f} s and {size:.0f} MB")
+            print(f"first batch of 10^{power}, {order}: {results[0]} against torch's {results[1]}")
+
+
 def main() -> None:
     """Compare the loaders on images, and on tensors in memory, which show the cost per batch."""
     parser = argparse.ArgumentParser(description=__doc__)
@@ -84,6 +118,7 @@ def main() -> None:
     torch.set_num_threads(1)
     compare("images", Photos(options.batches * BATCH_SIZE), 4, options.rounds)
     compare("tensors", TensorDataset(torch.zeros(400 * BATCH_SIZE, 64)), 0, options.rounds)
+    compare_first_batches()
 
 
 if __name__ == "__main__":

@@ -47,6 +47,8 @@ class ChildCommunicator(SerialCommunicator):
     def __init__(self, parent_rank: int) -> None:
         super().__init__()
         self._parent_rank = parent_rank
+        self.was_asked = False
+        """Whether the script has asked for the rank or the size."""
 
     def warn_in_loader_worker(self) -> None:
         """Warn if a loader's worker asks for the rank or the size, because it means its parent's.
@@ -57,6 +59,7 @@ class ChildCommunicator(SerialCommunicator):
         # rank() and size() are part of a compiled graph, and Dynamo cannot trace the rest.
         if torch is None or torch.compiler.is_compiling():
             return
+        self.was_asked = True
         worker = torch.utils.data.get_worker_info()
         if worker is None or worker.id > 0:
             return
@@ -71,6 +74,7 @@ class ChildCommunicator(SerialCommunicator):
         message = (
             "a loader worker that starts with spawn or forkserver is not a rank, so hvd.rank() is "
             "0 and hvd.size() is 1 in the workers of all ranks. Store both in the dataset when you "
-            'create it, or pass multiprocessing_context="fork" to the loader'
+            'create it, and ask for them only under `if __name__ == "__main__"`. Or pass '
+            'multiprocessing_context="fork" to the loader'
         )
         warn_of_omission("shard", message, self._parent_rank)

@@ -29,6 +29,9 @@ class Sampler(Protocol):
     def _use(self) -> SamplerUse: ...
 
 
+#: Whether this process continues a run of release 0.5.0, in which all instances of
+#: ``hvd.DataLoader`` with a default seed drew the same random numbers.
+has_unsalted_seeds = False
 _samplers = weakref.WeakValueDictionary[int, Sampler]()
 
 

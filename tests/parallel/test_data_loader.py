@@ -156,7 +156,7 @@ def test_a_stream_has_torchs_order_and_resumes_at_any_batch(kind, workers):
     theirs = data.DataLoader(kind(), 3, **workers)
     assert lists(x[:, 0] for x in ours) == lists(x[:, 0] for x in theirs)
     check_resumes(lambda: hvd.DataLoader(kind(), 3, **workers))
-    assert not warnings()
+    assert "IterableDataset" not in warnings()
 
 
 def test_a_stream_warns_of_duplicates_and_of_a_lost_position():
@@ -350,6 +350,64 @@ def test_other_passes_change_neither_training_nor_a_resume(folder, kind, seeds):
 def test_a_loop_by_steps_resumes(folder, step):
     train(folder / "resumed", Noisy, kill=step + 1, loop="steps", every_steps=step)
     assert train(folder / "resumed", Noisy, loop="steps") == train(folder / "whole", Noisy)
+
+
+@pytest.mark.parametrize("kind", [Noisy, Stream, StatefulStream])
+def test_an_endless_iterator_resumes_from_every_step(folder, kind):
+    """A step draws before it reads, a second stage takes over, and evaluations come in between."""
+
+    def run(name, kill=None):
+        torch.manual_seed(hvd.rank())
+        loader = hvd.DataLoader(kind(), 3, shuffle=kind is Noisy)
+        log = []
+        batches = loader.endless()
+        with Checkpointer(folder / name, every_steps=1, async_save=False) as checkpoint:
+            done = checkpoint.track(loader=loader, log=log).restore() or 0
+            for step in range(done, 10):
+                if step == 6:
+                    batches = loader.endless()
+                noise = torch.rand(())
+                x = next(batches)
+                if step == kill:
+                    return None
+                log.append([(x + noise).tolist(), lists(loader) if step % 4 == 0 else None])
+                checkpoint.step()
+        return log
+
+    whole = run("whole")
+    loader = hvd.DataLoader(kind(), 3, shuffle=kind is Noisy, seed=0)
+    expected = [x[:, 0] for _ in range(4) for x in loader][:10]
+    assert [np.floor(np.array(x)[:, 0]).tolist() for x, _ in whole] == lists(expected)
+    for step in range(1, 10):
+        run(str(step), kill=step)
+        assert run(str(step)) == whole, step
+
+
+def test_the_error_of_one_ranks_stream_adds_no_collective():
+    class Damaged(Stream):
+        def __iter__(self):
+            return map(lambda x: 1 // (x != 2), self.shard())  # noqa: C417 (It outlives errors.)
+
+    batches = iter(hvd.DataLoader(Damaged(), None))
+    outcomes = []
+    while outcomes[-1:] != [None]:
+        try:
+            outcomes.append(next(batches, None))
+        except ZeroDivisionError:
+            outcomes.append("error")
+        else:
+            hvd.barrier()
+    errors = ["error"] * (hvd.rank() == 0)
+    assert outcomes == [1, 1, *errors, 1, 1, 1, 1, None]
+
+
+def test_rank_0_warns_if_only_the_last_ranks_stream_has_changed():
+    loader = hvd.DataLoader(Stream(), 2)
+    states = [loader.state_dict() for _ in loader]
+    loader = hvd.DataLoader(Stream(99 if hvd.rank() == hvd.size() - 1 else None), 2)
+    loader.load_state_dict(states[0])
+    list(loader)
+    assert "yields other samples" in warnings()
 
 
 @pytest.mark.parametrize("kind", [Noisy, Stream])

@@ -18,6 +18,7 @@ from hpc_dl.checkpoint.format.tree import flatten
 from hpc_dl.checkpoint.parts.generators import savable_generator
 from hpc_dl.checkpoint.rehearsal.records import Data
 from hpc_dl.checkpoint.saving.snapshot import host_array
+from hpc_dl.core.loaded_batches import NotedBatch
 
 #: A script that only saves has a whole epoch of batches in one step.
 _MOST_BATCHES = 256
@@ -44,7 +45,7 @@ class BatchLog:
         """Add a batch from the iterator of a torch ``DataLoader``."""
         if not sys.modules["torch"].is_grad_enabled():  # Evaluation may use any order.
             return
-        self._loaded.append(digest_of(batch))
+        self._loaded.append(digest_of(batch.batch if isinstance(batch, NotedBatch) else batch))
         if iterator not in self._generators:
             sources = [getattr(iterator, name, None) for name in ("_dataset", "_collate_fn")]
             self._generators[iterator] = private_generators(sources)

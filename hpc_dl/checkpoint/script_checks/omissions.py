@@ -17,6 +17,7 @@ from hpc_dl.checkpoint.script_checks.untracked import (
     untracked_schedulers,
 )
 from hpc_dl.checkpoint.state.tracked import TrackedObjects
+from hpc_dl.core import samplers
 from hpc_dl.core.omissions import warn_of_omission
 from hpc_dl.core.samplers import Sampler, SamplerUse, live_samplers
 from hpc_dl.core.text import shortened
@@ -27,6 +28,8 @@ from hpc_dl.world import Group
 _KERNEL_OPTIONS = ("foreach", "fused", "capturable", "differentiable")
 #: The entries of a scheduler's state that follow from its steps, or from the optimizer's rates.
 _SCHEDULER_PROGRESS = ("last_epoch", "_step_count", "_last_lr", "base_lrs")
+#: The setting that carries `samplers.has_unsalted_seeds` over to the later starts of a run.
+_UNSALTED = "unsalted_seeds"
 #: The numeric options of each parameter group.
 Groups = list[dict[str, Any]]
 
@@ -56,6 +59,7 @@ class OmissionChecks:
         self._group, self._settings = group, settings
         # Values are replaced and never modified, because a background save may be reading them.
         settings.update(optimizers={}, batches={}, rates={}, schedulers={})
+        settings[_UNSALTED] = samplers.has_unsalted_seeds
         observed.optimizers.clear()  # Those of an earlier stage matter only if they step again.
         self.awaits_step = True
         """Whether no step has followed the start or the last restore."""
@@ -110,6 +114,8 @@ class OmissionChecks:
     def after_restore(self, step: int, settings: Mapping[str, Any]) -> None:
         """Record what was loaded; ``settings`` are those of the run that saved it."""
         self.awaits_step, self._restored_step, self._saved_settings = True, step, settings
+        # Checkpoints without any settings are older than hvd.DataLoader.
+        samplers.has_unsalted_seeds = settings.get(_UNSALTED, bool(settings))
         self._counted.update({x: use.counted for x, use in live_samplers()})
         for name, optimizer in self._tracked.optimizers().items():
             self._restored_options[name] = _options_of(optimizer)
@@ -251,6 +257,7 @@ class OmissionChecks:
     def check_state(self, state: Mapping[str, Any]) -> None:
         """Name what is missing from a state that is about to be saved."""
         self._record_batches()  # The ranks of an elastic job may have changed.
+        self._settings[_UNSALTED] = samplers.has_unsalted_seeds
         if self._group.comm.rank != 0:
             return
         for message in (

@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 from hpc_dl.core.plugins import typed_options
 from hpc_dl.core.spec import check_options, parse
 from hpc_dl.data.images import Indices
-from hpc_dl.data.sampling.order import Remainder, count_shared
+from hpc_dl.data.sampling.order import Remainder, Samples, count_shared
 from hpc_dl.errors import OptionError
 
 #: The batch size of each rank, or () for an even split.
@@ -205,7 +205,7 @@ class Division:
         each, rest = divmod(self.per_step, self.size)
         return each + (np.arange(self.size, dtype=np.int64) < rest)
 
-    def batches(self, samples: Indices, start: int) -> Iterator[Indices]:
+    def batches(self, samples: Samples, start: int) -> Iterator[Indices]:
         """Yield this rank's batches of the epoch order ``samples``, from position ``start``."""
         end = start + self.shared(len(samples) - start)
         for first in range(start, end, self.per_step):
@@ -213,7 +213,7 @@ class Division:
             if len(batch):
                 yield batch
 
-    def batch(self, samples: Indices, first: int, end: int) -> Indices:
+    def batch(self, samples: Samples, first: int, end: int) -> Indices:
         """Return this rank's share of the global batch at ``first``; the epoch ends at ``end``."""
         own = self.part(min(self.per_step, end - first))
         numbers = np.arange(first + own.start, first + own.stop, own.step)

@@ -20,6 +20,7 @@ from numpy.typing import ArrayLike
 
 from hpc_dl.data.images import Indices
 from hpc_dl.data.sampling.batch_split import Division
+from hpc_dl.data.sampling.order import Samples
 from hpc_dl.data.sampling.partition import Floats, deal, load_bound
 from hpc_dl.errors import OptionError
 
@@ -229,7 +230,7 @@ class Dealer:
             first += samples
 
 
-def run_of(order: Indices, first: int, samples: int) -> Indices:
+def run_of(order: Samples, first: int, samples: int) -> Indices:
     """Return a global batch. With ``remainder="pad"``, the order begins again after its end."""
     if first + samples <= len(order):
         return order[first : first + samples]

@@ -27,6 +27,30 @@ _ATANH = np.array([1 / power for power in range(35, 0, -2)])
 _CHUNK = 1 << 15
 
 
+@dataclass(frozen=True)
+class SequentialSamples:
+    """Some samples and then a range of them, which is indexed like an array but needs no memory."""
+
+    first: NDArray[np.int64]
+    rest: range
+
+    def __len__(self) -> int:
+        return len(self.first) + len(self.rest)
+
+    def __getitem__(self, places: slice | NDArray[np.int64]) -> NDArray[np.int64]:
+        if isinstance(places, slice):
+            places = np.arange(*places.indices(len(self)), dtype=np.int64)
+        samples = places + (self.rest.start - len(self.first))
+        if len(self.first):
+            is_first = places < len(self.first)
+            samples[is_first] = self.first[places[is_first]]
+        return samples
+
+
+#: The samples of an epoch, or of a part of it, in training order.
+Samples = NDArray[np.int64] | SequentialSamples
+
+
 def shard_indices(
     n: int,
     rank: int,
@@ -89,7 +113,7 @@ def count_shared(left: int, size: int, remainder: Remainder) -> int:
 
 
 def take_shard(
-    order: NDArray[np.int64], rank: int, size: int, remainder: Remainder, start: int = 0
+    order: Samples, rank: int, size: int, remainder: Remainder, start: int = 0
 ) -> NDArray[np.int64]:
     """Return a rank's samples of an order that is distributed round-robin from ``start`` on."""
     end = start + count_shared(len(order) - start, size, remainder)

@@ -11,6 +11,7 @@ import numpy as np
 from numpy.typing import ArrayLike
 
 from hpc_dl.core.dynamo import inlined
+from hpc_dl.core.loaded_batches import FailedBatch
 from hpc_dl.core.omissions import warn_of_omission
 from hpc_dl.core.samplers import SamplerUse, register_sampler
 from hpc_dl.core.skip_list import CountedBatch, SkipList, Span
@@ -20,7 +21,14 @@ from hpc_dl.data.images import Indices
 from hpc_dl.data.sampling.batch_split import Balance, Division, parse_balance
 from hpc_dl.data.sampling.blocks import BlockOrder, Blocks
 from hpc_dl.data.sampling.costs import Costs, Dealer, DealtEpoch, check_ranks_agree, run_of
-from hpc_dl.data.sampling.order import Order, Remainder, check_shard, take_shard
+from hpc_dl.data.sampling.order import (
+    Order,
+    Remainder,
+    Samples,
+    SequentialSamples,
+    check_shard,
+    take_shard,
+)
 from hpc_dl.data.sampling.speed import SharesBySpeed, check_world
 from hpc_dl.data.sampling.state import (
     ALL_USED,
@@ -36,23 +44,6 @@ from hpc_dl.errors import OptionError
 log = logging.getLogger("hpc_dl")
 
 T = TypeVar("T")
-
-#: The attributes of a sampler that a loop over ``count`` replaces.
-_LOOP_STATE = (
-    "_position",
-    "_segment",
-    "_previous_segment",
-    "_in_batch",
-    "_epoch_end",
-    "_all_have_batch",
-    "_weight",
-    "_shares",
-    "_counted",
-    "_uncounted",
-    "_restored",
-    "_looped",
-    "_redistributed",
-)
 
 
 class ShardedSampler:
@@ -410,7 +401,7 @@ class ShardedSampler:
         return read_ahead(self._own_batches(epoch))
 
     def _balanced_batches(
-        self, shares: SharesBySpeed, segment: EpochSegment, samples: Indices, start: int
+        self, shares: SharesBySpeed, segment: EpochSegment, samples: Samples, start: int
     ) -> Iterator[Indices]:
         """Yield batches whose sizes are decided when they are read."""
         division = self._division
@@ -433,7 +424,7 @@ class ShardedSampler:
             self._last_dealt = None  # so that two epoch orders are not in memory at once
         nodes = self._block_order.blocks.nodes_of(self._numbers) if self._block_order else ()
         dealer = Dealer(self._costs, self._budget, self._division, nodes)
-        dealt = DealtEpoch(dealer, self._samples(segment))
+        dealt = DealtEpoch(dealer, segment.samples(self._epoch_order(segment)))
         if is_current:
             self._last_dealt = segment, dealt
         return dealt
@@ -449,7 +440,9 @@ class ShardedSampler:
         if self._balance is not None and self._division.size > 1:
             self._shares = SharesBySpeed(self._balance, self._division)
 
-    def _samples(self, segment: EpochSegment) -> Indices:
+    def _samples(self, segment: EpochSegment) -> Samples:
+        if not self._order.shuffle and self._block_order is None:
+            return SequentialSamples(segment.returned, range(segment.rest, self._order.length))
         return segment.samples(self._epoch_order(segment))
 
     def _epoch_order(self, segment: EpochSegment) -> Indices:
@@ -578,8 +571,12 @@ class ShardedSampler:
                     "sampler which samples are left; pass it sampler.batches, or call "
                     "sampler.rest() whenever it starts"
                 )
-            segment, began = self._segment, self._position
             is_dropped = self._skip_list is not None and self._skip_list.drops(self._next_span())
+            has_failed = isinstance(batch, FailedBatch)
+            if has_failed and not is_dropped:
+                # It counts only if the script goes on, so a run that saves and ends retries it.
+                yield batch
+            segment, began = self._segment, self._position
             own, samples = self.next_batch_size, self.advance()
             position = self._position
             self._all_have_batch = samples >= self._division.size or self._budget is not None
@@ -587,7 +584,7 @@ class ShardedSampler:
             if is_dropped:
                 assert self._skip_list is not None
                 del self._skip_list.counted[-1:], self._unconfirmed[-1:]
-            else:
+            elif not has_failed:
                 self._epoch_end = segment.position(began.consumed + samples) if at_end else None
                 self._in_batch = True
                 try:
@@ -717,49 +714,6 @@ class ShardedSampler:
         self._previous_segment, self._segment = self._segment, self._assigned(segment, consumed)
         self._position = Position(segment.epoch, 0)
 
-    # --- for hvd.DataLoader ---------------------------------------------------------------
-
-    def _set_remainder(self, remainder: Remainder, drop_last: bool) -> None:
-        """Choose how epochs end. Unlike ``draws``, ``drop_last`` follows the world size."""
-        if drop_last and self._budget is not None:
-            raise OptionError("drop_last=True does not apply to the batches of a budget; omit it")
-        remainder = "drop" if drop_last else remainder
-        self._division = replace(self._division, remainder=remainder, drops_last=drop_last)
-
-    def _set_seed(self, seed: int) -> None:
-        """Adopt the seed of a state that is about to be loaded."""
-        self._order = replace(self._order, seed=seed)
-        self._full_steps = None, 0
-        if self._block_order is not None:
-            self._block_order = BlockOrder(self._order, self._block_order.blocks)
-
-    def _restart(self, epoch: int) -> None:
-        """Move to the start of an epoch, even from within it."""
-        self._begin(EpochSegment(epoch))
-        self._redistributed = False
-        self._begin_balance()
-
-    def _bookmark(self) -> Callable[[], None]:
-        """Return a function that returns to this position, even to the middle of a `count`."""
-        values = {name: getattr(self, name) for name in _LOOP_STATE}
-        numbers = self._numbers
-        unconfirmed = list(self._unconfirmed)
-        reported = [] if self._skip_list is None else list(self._skip_list.counted)
-
-        def go_back() -> None:
-            has_counted = self._counted != values["_counted"]
-            is_measured = has_counted and self._shares is values["_shares"]
-            vars(self).update(values)
-            self._unconfirmed = list(unconfirmed)
-            if self._numbers != numbers:
-                self._segment = self._assigned(self._segment, self._position.consumed)
-            if self._skip_list is not None:
-                self._skip_list.replace_counted(self._name, reported)
-            if is_measured:  # The speeds include steps that are now undone.
-                self._begin_balance()
-
-        return go_back
-
     # --- rollbacks ------------------------------------------------------------------------
 
     def use_skip_list(self, skip_list: SkipList, name: str) -> None:
@@ -863,7 +817,7 @@ class ShardedSampler:
         steps, unused = self._unconfirmed, set(before) - set(present) - set(trained or ())
         returned = NO_SAMPLES
         if unused:
-            each = [step.of(unused, self._epoch_order(step.segment)) for step in steps]
+            each = [step.of(unused, self._samples(step.segment)) for step in steps]
             returned = np.concatenate([NO_SAMPLES, *each])
         if trained is not None:
             self._unconfirmed = []

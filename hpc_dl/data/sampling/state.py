@@ -8,6 +8,7 @@ import numpy as np
 
 from hpc_dl.data.images import Indices
 from hpc_dl.data.sampling.costs import Dealer, run_of
+from hpc_dl.data.sampling.order import Samples
 from hpc_dl.errors import OptionError
 
 log = logging.getLogger("hpc_dl")
@@ -90,9 +91,8 @@ class CountedStep(NamedTuple):
     dealer: Dealer | None = None
     """With ``costs``, what has dealt the samples to these ranks."""
 
-    def of(self, members: Collection[int], order: Indices) -> Indices:
-        """Return the samples of some members, given the epoch order."""
-        order = self.segment.samples(order)
+    def of(self, members: Collection[int], order: Samples) -> Indices:
+        """Return the samples of some members, given those of the segment."""
         every = order[self.start : self.start + self.samples]
         ranks = [rank for rank, member in enumerate(self.members) if member in members]
         if self.dealer is not None:

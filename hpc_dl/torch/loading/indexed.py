@@ -1,22 +1,39 @@
 """The batches of a map-style dataset: torch's sampling arguments, on a `ShardedSampler`."""
 
+import hashlib
 import weakref
 from collections.abc import Callable, Generator, Iterator, Mapping, Sized
-from typing import Any
+from contextlib import closing
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 from torch.utils import data
 
 from hpc_dl import world
+from hpc_dl.core.loaded_batches import NotedBatch
+from hpc_dl.data.sampling.control import SamplerControl
 from hpc_dl.data.sampling.order import check_shard
 from hpc_dl.data.sampling.sampler import Batches, ShardedSampler
+from hpc_dl.data.sampling.state import Position
 from hpc_dl.errors import OptionError
-from hpc_dl.torch.loading.ranks import default_seed, gather, with_ranks
-from hpc_dl.torch.loading.workers import derive_seed, seeded, torch_loader
+from hpc_dl.torch.loading.draws import Draw, generators_of, plain
+from hpc_dl.torch.loading.ranks import default_seed, gather, warn, with_ranks
+from hpc_dl.torch.loading.seeds import BatchSeeds, RandomStates, derive_seed, seeded
+from hpc_dl.torch.loading.workers import failed_batch, torch_loader
 
-#: The seed of a batch, and the keys of its samples in the dataset.
-Task = tuple[bytes, list[Any]]
+#: The settings of torch's samplers that the loader reads only once.
+_SETTINGS = ("batch_size", "drop_last", "num_samples", "replacement", "seed", "shuffle", "weights")
+
+
+class Task(NamedTuple):
+    """A batch for a worker to read."""
+
+    seed: bytes
+    keys: list[Any]
+    """The keys of its samples in the dataset."""
+    is_watched: bool
+    """Whether to note if it draws random numbers."""
 
 
 class IndexedBatches:
@@ -31,25 +48,34 @@ class IndexedBatches:
         self._is_batched = loader.batch_sampler is not None
         self._length = _length_of(loader.dataset)
         self._custom: Any = None
-        """A sampler whose order is not ours. ``position`` then shards the places in its output."""
+        """A sampler whose order is not ours. ``sampler`` then shards the places in its output."""
         self._custom_yields_batches = False
+        self._draws: int | None = options.get("draws")
+        self._lengths: dict[int, int] = {}
+        """The number of items that the custom sampler has yielded, by epoch."""
+        self._digest = ""
+        """The last epoch that was begun, and a hash of what the script contributes to its order."""
         self._has_default_seed = False
         self._has_default_ranks = False
         self._idle: data.DataLoader[Any] | None = None
         """The loader that keeps the persistent workers, while no pass uses it."""
 
         given: Any = loader.batch_sampler if self._is_batched else loader.sampler
+        copied = []
         batch_size = 1
         drop_last = False
         if self._is_batched and type(given) is data.BatchSampler:
+            copied.append(given)
             batch_size = given.batch_size
             drop_last = given.drop_last
             given = given.sampler
         elif isinstance(given, Batches):
-            given = given._sampler
+            given = SamplerControl(given).sampler
         else:
             self._custom_yields_batches = self._is_batched
 
+        has_own_seed = "seed" in options
+        first = None
         if isinstance(given, ShardedSampler):
             is_same_size = batch_size in (1, given.batch_size)
             if options or not is_same_size or not (self._is_batched or given.batch_size == 1):
@@ -58,23 +84,37 @@ class IndexedBatches:
                     "omit the sampler, or pass that only to it"
                 )
             self._custom_yields_batches = False
-            self.position = given
-            remainder = given._division.remainder
+            self.sampler = given
+            remainder = SamplerControl(given).division.remainder
         else:
             options = self._options_for(given, loader, options)
             remainder = options.pop("remainder", "pad")
             if options.get("budget") is None or batch_size != 1:
                 options["batch_size"] = batch_size
             check_shard("DataLoader", 0, options["rank"], options["size"], remainder)
+            if self._custom is None:
+                copied.append(given)
+            else:
+                first = Draw(given, options["seed"], 0)
+                options["samples"] = self._lengths[0] = first.length
             # The sampler would warn of "uneven", which is how a loader is meant to evaluate.
-            self.position = ShardedSampler(remainder="pad", **options)
-        self.position._set_remainder(remainder, drop_last)
-        self._check(loader)
+            self.sampler = ShardedSampler(remainder="pad", **options)
+        self._control = SamplerControl(self.sampler)
+        self._control.set_remainder(remainder, drop_last)
+        self._settings = _Settings(copied, self.sampler, given)
+        # Two samplers may divide one dataset into a training and a validation set.
+        traits = (self._length, self._is_shuffled, self._lengths.get(0))
+        self._seeds = BatchSeeds(loader.dataset, None if has_own_seed else traits)
+        self._check(loader, first)
 
     @property
-    def is_shuffled(self) -> bool:
-        """Whether the epochs may differ in their order."""
-        return self._custom is not None or self.position._order.shuffle
+    def _is_shuffled(self) -> bool:
+        return self._custom is not None or bool(self._control.order.shuffle)
+
+    @property
+    def is_random(self) -> bool:
+        """Whether the epochs may differ in their order, or in their random numbers."""
+        return self._is_shuffled or self._seeds.has_drawn
 
     def _options_for(
         self, given: Any, loader: data.DataLoader[Any], explicit: Mapping[str, Any]
@@ -110,57 +150,35 @@ class IndexedBatches:
         options = with_ranks({**options, **explicit})
         if "seed" not in options:
             self._has_default_seed = True
-            generator = next(_generators_of(given), loader.generator) or torch.default_generator
+            generator = next(generators_of(given), loader.generator) or torch.default_generator
             options["seed"] = default_seed(generator.initial_seed(), options["size"])
-        if self._custom is not None:
-            options["samples"] = len(self._draw(options["seed"], 0))
+        if explicit.get("replacement") and "weights" not in options:
+            warn(
+                "replacement=True is ignored without weights=. To draw uniformly with "
+                "replacement, pass sampler=RandomSampler(dataset, replacement=True)"
+            )
         return options
 
-    def _draw(self, seed: int, epoch: int) -> list[Any]:
-        """Return what the custom sampler yields in an epoch, under a seed that the ranks share."""
-        if not isinstance(self._custom, Sized):
-            raise OptionError(
-                f"the {type(self._custom).__name__} has no __len__, so its epochs cannot be "
-                "sharded; add one, or pass shuffle=True instead of the sampler"
-            )
-        custom: Any = self._custom
-        with seeded(derive_seed(int(seed), int(epoch)), *_generators_of(custom)):
-            for sampler in _layers_of(custom):
-                if hasattr(sampler, "set_epoch"):
-                    sampler.set_epoch(epoch)
-            return [_plain(key) for key in custom]
-
-    def _custom_order(self, epoch: int) -> list[Any]:
-        order = self.position._order
-        keys = self._draw(order.seed, epoch)
-        if len(keys) != order.samples:
-            raise OptionError(
-                f"the {type(self._custom).__name__} yields {len(keys)} items in epoch {epoch}, but "
-                f"{order.samples} in epoch 0. Make the epochs equally long, or form batches by "
-                "size with costs= and budget= instead"
-            )
-        return keys
-
-    def _check(self, loader: data.DataLoader[Any]) -> None:
+    def _check(self, loader: data.DataLoader[Any], first: Draw | None) -> None:
         """Check that all ranks shard the same epoch, and that a resumed run could repeat it."""
-        order = self.position._order
-        division = self.position._division
+        order = self._control.order
+        division = self._control.division
         own = {"len(dataset)": self._length, **order.identity, "draws": order.length}
-        own.update(batch_size=self.position.batch_size, drop_last=division.drops_last)
+        own.update(batch_size=self.sampler.batch_size, drop_last=division.drops_last)
         own.update(remainder=division.remainder)
         if isinstance(loader.dataset, data.Subset):  # a shard, or a split with the rank's own seed
-            indices = _plain(loader.dataset.indices)
+            indices = plain(loader.dataset.indices)
             own["the hash of the Subset's indices"] = derive_seed(indices).hex()[:16]
-        if self._custom is not None:
+        if first is not None:
             name = type(self._custom).__name__
-            first, _, again = (derive_seed(self._custom_order(epoch)) for epoch in (0, 1, 0))
-            if first != again:
+            self._draw(1)
+            if self._draw(0).digest != first.digest:
                 raise OptionError(
                     f"the {name} does not repeat its order for the same seed, so it cannot resume. "
                     "Let it shuffle a copy of its indices, with the global random numbers of "
                     "torch, NumPy or random, or with a seed from set_epoch()"
                 )
-            own[f"the order of the {name}"] = first.hex()[:16]
+            own[f"the order of the {name}"] = first.digest
         found = gather(own, division.size)
         for rank, theirs in enumerate(found):
             for key, value in theirs.items():
@@ -177,74 +195,201 @@ class IndexedBatches:
                 f"ranks takes {division.per_step}; omit drop_last=True and remainder='drop'"
             )
 
+    # --- epochs of a custom sampler, which may differ in length ---------------------------
+
+    def _draw(self, epoch: int) -> Draw:
+        draw = Draw(self._custom, self._control.order.seed, epoch)
+        self._lengths[epoch] = draw.length
+        return draw
+
+    def _resize(self, items: int) -> None:
+        if self._custom is not None:
+            self._control.resize(items, items if self._draws is None else min(items, self._draws))
+
+    def steps(self, epoch: int | None) -> int:
+        """Return the number of this rank's batches in an epoch, or else in the latest one."""
+        if epoch is None or len(set(self._lengths.values())) < 2:
+            return len(self.sampler.batches)
+        present = self._control.order.samples
+        self._resize(self._lengths[epoch] if epoch in self._lengths else self._draw(epoch).length)
+        steps = len(self.sampler.batches)
+        self._resize(present)
+        return steps
+
+    # --- the position ---------------------------------------------------------------------
+
+    @property
+    def position(self) -> Position:
+        return self._control.position
+
+    def bookmark(self) -> Callable[[], None]:
+        return_to_position = self._control.bookmark()
+        items = self._control.order.samples
+        digest = self._digest
+
+        def go_back() -> None:
+            self._resize(items)
+            self._digest = digest
+            return_to_position()
+
+        return go_back
+
+    def restart(self, epoch: int) -> None:
+        self._control.restart(epoch)
+
+    def end_epoch(self, epoch: int) -> None:
+        self._control.end_epoch(epoch)
+
+    def state_dict(self) -> dict[str, Any]:
+        own = {"salt": self._seeds.salt, "order": self._digest, "first_epoch": self._lengths.get(0)}
+        return self.sampler.state_dict() | {key: value for key, value in own.items() if value}
+
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Resume from a saved position, and with its seed unless the script has passed one."""
-        if self._has_default_seed:
-            self.position._set_seed(state["seed"])
-        self.position.load_state_dict(state)
+        if self._has_default_seed and state["seed"] != self._control.order.seed:
+            self._control.set_seed(state["seed"])
+            if self._custom is not None:
+                self._lengths.clear()
+                self._draw(0)
+                self._draw(1)
+        if self._custom is not None:
+            # Otherwise the data has changed, of which the sampler warns.
+            is_same = state.get("first_epoch", state["samples"]) == self._lengths[0]
+            self._resize(state["samples"] if is_same else self._lengths[0])
+        self.sampler.load_state_dict(state)
+        self._seeds.load_state_dict(state)
+        self._digest = state.get("order", "")
 
-    def tasks(self) -> Iterator[Task]:
-        """Yield the seed and the keys of this rank's remaining batches."""
-        sampler = self.position
-        division = sampler._division
-        epoch = int(sampler._position.epoch)
-        place = int(sampler._next_span().start)
-        custom = None if self._custom is None else self._custom_order(epoch)
-        for indices in sampler.batches:
-            # The place tells apart the batches that repeat a sample. A budget's steps differ in
-            # length, so there the indices alone identify the batch.
-            batch = indices if division.has_budget else place
-            seed = derive_seed(int(sampler._order.seed), epoch, int(division.rank), batch)
-            place += int(division.per_step)
-            keys: list[Any] = indices if custom is None else [custom[index] for index in indices]
-            yield seed, keys[0] if self._custom_yields_batches else keys
+    # --- reading --------------------------------------------------------------------------
 
-    def _follow_job(self) -> None:
-        """Shard over the current ranks of an elastic job, unless a ``Checkpointer`` sees to it."""
-        sampler = self.position
-        if not self._has_default_ranks or sampler._members or not world.is_initialized():
-            return
-        if (sampler._division.rank, sampler.size) != (world.rank(), world.size()):
-            sampler._set_ranks(world.rank(), range(world.size()))
-            sampler._segment = sampler._assigned(sampler._segment, sampler._position.consumed)
-
-    def read(self, loader: data.DataLoader[Any]) -> Generator[Any, None, None]:
-        """Yield and count the remaining batches of the epoch."""
-        sampler = self.position
+    def _begin_epoch(self, loader: data.DataLoader[Any]) -> Draw | None:
+        """Check that the rest of the epoch can be read; return the custom sampler's order."""
         if (length := _length_of(loader.dataset)) != self._length:
             raise OptionError(
                 f"len(dataset) has changed from {self._length} to {length}, but the loader's "
                 "epochs have a fixed length; create a new loader"
             )
-        self._follow_job()
-        workers = self._idle
+        self._settings.check()
+        if self._has_default_ranks and world.is_initialized():
+            self._control.follow_world(world.rank(), world.size())
+        epoch, consumed = self.position
+        draw = None
+        if self._custom is not None:
+            draw = self._draw(epoch)
+            self._resize(draw.length)
+            digest = f"{epoch}:{draw.digest}"
+        elif (weights := self._control.order.weights) is not None:  # They may be edited in place.
+            digest = f"{epoch}:{hashlib.sha256(weights.tobytes()).hexdigest()[:16]}"
+        else:
+            return None
+        has_changed = self._digest.startswith(f"{epoch}:") and self._digest != digest
+        if has_changed and consumed and self.sampler.batches.left:
+            warn(
+                f"the sampler draws another order for epoch {epoch} than when that began, so the "
+                "rest of it repeats some samples and skips others. Track what the sampler or its "
+                "weights depend on, and change that only between epochs"
+            )
+        self._digest = digest
+        return draw
+
+    def tasks(self, draw: Draw | None) -> Iterator[Task]:
+        """Yield this rank's remaining batches."""
+        division = self._control.division
+        key = self._seeds.key(self._control.order.seed, self.position.epoch, division.rank)
+        place = self._control.place
+        is_watched = not self._seeds.has_drawn
+        for indices in self.sampler.batches:
+            # The place tells apart the batches that repeat a sample. A budget's steps differ in
+            # length, so there the indices alone identify the batch.
+            seed = derive_seed(*key, indices if division.has_budget else place)
+            place += int(division.per_step)
+            keys: list[Any] = indices if draw is None else draw.keys(indices)
+            yield Task(seed, keys[0] if self._custom_yields_batches else keys, is_watched)
+            is_watched = False
+
+    def read(self, loader: data.DataLoader[Any], trains: bool) -> Generator[Any, None, None]:
+        draw = self._begin_epoch(loader)
+        seed = self._control.order.seed
+        rank = self._control.division.rank
+        workers: Any = self._idle
         self._idle = None
         if workers is None:
+            has_size = loader.batch_size and not self._control.has_costs
             workers = torch_loader(
                 loader,
                 _SeededDataset(loader.dataset, loader.collate_fn, self._is_batched),
-                derive_seed(sampler._order.seed, sampler._position.epoch, sampler._division.rank),
-                sampler=_Tasks(self, loader.batch_size),
+                derive_seed(*self._seeds.key(seed, self.position.epoch, rank)),
+                sampler=_Tasks(self, self.sampler.own_batch_size if has_size else 0),
                 persistent_workers=loader.persistent_workers,
             )
+        workers.sampler.draw = draw
         try:
-            yield from sampler._count(workers, explains=False)
+            with closing(self._control.count(workers)) as batches:
+                for batch in batches:
+                    if type(batch) is not NotedBatch:
+                        yield batch
+                        continue
+                    self._seeds.note_draw(seed, rank)
+                    yield batch.batch
         finally:
+            workers.sampler.draw = None
             if loader.persistent_workers:
                 self._idle = workers
+
+
+class _Settings:
+    """Refuses the changes of a sampler that torch's loader would follow, and ours would ignore.
+
+    Args:
+        copied: The samplers of torch whose settings the loader has copied.
+        sampler: The sampler that has taken the place of ``given`` as ``loader.sampler``.
+        given: The script's sampler.
+    """
+
+    def __init__(self, copied: list[Any], sampler: ShardedSampler, given: Any):
+        self._values = [
+            (owner, name, _on_host(getattr(owner, name)))
+            for owner in copied
+            for name in _SETTINGS
+            if hasattr(owner, name)
+        ]
+        if given is not sampler:
+            names = {*_SETTINGS, *(x for x in getattr(given, "__dict__", ()) if x[0] != "_")}
+            # Other names are those of properties, which cannot be set, and of methods.
+            names -= set(dir(ShardedSampler))
+            self._values += [(sampler, x, getattr(sampler, x, None)) for x in sorted(names)]
+
+    def check(self) -> None:
+        """Raise ``OptionError`` if the script has assigned another value to a setting."""
+        for owner, name, value in self._values:
+            present = getattr(owner, name, None)
+            if present is value:
+                continue
+            if value is None or not np.array_equal(plain(present), plain(value)):
+                raise OptionError(
+                    f"{name} of the loader's {type(owner).__name__} has been changed, but the "
+                    "loader keeps the settings that it was created with, so that it can resume. "
+                    "Create a new loader, or pass a sampler class of your own and change that "
+                    "object, not loader.sampler"
+                )
+
+
+def _on_host(setting: object) -> object:
+    """Copy weights that are on a GPU. The loader follows only edits in place on the host."""
+    return setting.cpu() if isinstance(setting, torch.Tensor) else setting
 
 
 class _Tasks(data.BatchSampler):
     """The tasks for the workers. The step clock reads the size of a ``BatchSampler``'s batches."""
 
-    def __init__(self, source: IndexedBatches, batch_size: int | None):
+    def __init__(self, source: IndexedBatches, batch_size: int):
         # A reference cycle would keep persistent workers alive until the garbage collector runs.
         self._source = weakref.proxy(source)
-        sampler = source.position
-        self.batch_size = sampler.own_batch_size if batch_size and sampler._costs is None else 0
+        self.batch_size = batch_size
+        self.draw: Draw | None = None
 
     def __iter__(self) -> Iterator[Any]:
-        return IndexedBatches.tasks(self._source)
+        return IndexedBatches.tasks(self._source, self.draw)
 
 
 class _SeededDataset(data.Dataset[Any]):
@@ -256,13 +401,21 @@ class _SeededDataset(data.Dataset[Any]):
         self._is_batched = is_batched
 
     def __getitem__(self, task: Task) -> Any:
-        seed, keys = task
-        with seeded(seed):
-            if not self._is_batched:
-                return self._collate(self.dataset[keys[0]])
-            if getattr(self.dataset, "__getitems__", None):
-                return self._collate(self.dataset.__getitems__(keys))
-            return self._collate([self.dataset[key] for key in keys])
+        with seeded(task.seed):
+            states = RandomStates.capture() if task.is_watched else None
+            try:
+                batch = self._collate(self._samples(task.keys))
+            except Exception as error:
+                return failed_batch(error)
+            has_drawn = states is not None and not states.are_current()
+        return NotedBatch(batch, "has drawn") if has_drawn else batch
+
+    def _samples(self, keys: list[Any]) -> Any:
+        if not self._is_batched:
+            return self.dataset[keys[0]]
+        if getattr(self.dataset, "__getitems__", None):
+            return self.dataset.__getitems__(keys)
+        return [self.dataset[key] for key in keys]
 
 
 def _length_of(dataset: object) -> int | None:
@@ -271,23 +424,3 @@ def _length_of(dataset: object) -> int | None:
 
 def _draws_distinct_samples(sampler: data.RandomSampler) -> bool:
     return not sampler.replacement and len(sampler) <= len(sampler.data_source)
-
-
-def _layers_of(sampler: Any) -> Iterator[Any]:
-    """Yield a sampler and those that it wraps, as a ``BatchSampler`` does."""
-    while sampler is not None:
-        yield sampler
-        sampler = getattr(sampler, "sampler", None)
-
-
-def _generators_of(sampler: Any) -> Iterator[torch.Generator]:
-    for layer in _layers_of(sampler):
-        if isinstance(getattr(layer, "generator", None), torch.Generator):
-            yield layer.generator
-
-
-def _plain(key: Any) -> Any:
-    """Copy a sampler's item into Python's types, whose ``repr`` is complete."""
-    if isinstance(key, torch.Tensor | np.ndarray | np.generic):
-        return key.tolist()
-    return [_plain(x) for x in key] if isinstance(key, list) else key

@@ -4,6 +4,7 @@ from collections.abc import Mapping
 from typing import Any, TypeVar
 
 from hpc_dl import world
+from hpc_dl.core.omissions import warn_of_omission
 from hpc_dl.errors import OptionError
 
 T = TypeVar("T")
@@ -35,3 +36,13 @@ def default_seed(own: int, size: int) -> int:
     # Ranks that share a model need the same batches, whatever seeds they have given to torch.
     is_alone = size == 1 and not (world.is_initialized() and world.size() > 1)
     return own if is_alone else 0
+
+
+def job_rank() -> int:
+    """Return the rank in the job, whatever ``rank=`` a loader has."""
+    return world.rank() if world.is_initialized() else 0
+
+
+def warn(message: str, kind: str = "position") -> None:
+    """Log a warning about the script's use of a loader, once and on rank 0."""
+    warn_of_omission(kind, message, job_rank())

@@ -1,13 +1,8 @@
 """The batches of an ``IterableDataset``, which shards itself, and the position within them."""
 
-import copy
-import hashlib
-import io
 import logging
-import pickle
-from collections.abc import Callable, Generator, Iterator, Mapping
-from contextlib import suppress
-from itertools import count, islice
+from collections import deque
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -15,34 +10,64 @@ import torch
 from torch.utils import data
 
 from hpc_dl import world
+from hpc_dl.core.loaded_batches import FailedBatch, NotedBatch
 from hpc_dl.core.omissions import warn_of_omission
 from hpc_dl.core.samplers import SamplerUse, register_sampler
 from hpc_dl.core.skip_list import CountedBatch, SkipList, Span
 from hpc_dl.data.sampling.state import Position
 from hpc_dl.errors import OptionError, UnsupportedError
-from hpc_dl.torch.loading.ranks import default_seed, gather, is_shared, with_ranks
-from hpc_dl.torch.loading.workers import derive_seed, seeded, torch_loader
+from hpc_dl.torch.loading.ranks import default_seed, gather, is_shared, warn, with_ranks
+from hpc_dl.torch.loading.seeds import BatchSeeds, derive_seed
+from hpc_dl.torch.loading.stream_reader import (
+    HAS_CHANGED,
+    Progress,
+    StreamReader,
+    digest_of,
+    has_state,
+)
+from hpc_dl.torch.loading.workers import torch_loader
 from hpc_dl.world.group import as_elastic
 
 log = logging.getLogger("hpc_dl")
 
-
-class _Progress(NamedTuple):
-    """How far one worker has read its copy of the stream."""
-
-    batches: int = 0
-    has_ended: bool = False
-    state: Any = None
+#: The most errors that are read ahead in search of a batch, since a stream may fail forever.
+_MOST_ERRORS = 100
 
 
 class _Cursor(NamedTuple):
     """The position of a rank in its stream."""
 
     epoch: int
-    workers: Mapping[int, _Progress]
+    workers: Mapping[int, Progress]
     turn: int = 0
     """The worker that delivers the next batch."""
     at_epoch_end: bool | None = None
+
+    def after(self, item: NotedBatch) -> "_Cursor":
+        """Return the position after a batch."""
+        note = item.note
+        return _Cursor(self.epoch, {**self.workers, note.worker: note.progress}, note.worker + 1)
+
+
+class _Ahead:
+    """The items that have been read and not yielded yet: batches, and the errors between them."""
+
+    def __init__(self, items: Iterator[NotedBatch]):
+        self._rest = items
+        self.items = deque[NotedBatch]()
+
+    @property
+    def batches(self) -> list[NotedBatch]:
+        """The items that are no errors."""
+        return [item for item in self.items if not isinstance(item.batch, FailedBatch)]
+
+    def fill(self, batches: int) -> bool:
+        """Read up to a number of batches ahead, and return whether the stream may have any."""
+        while len(self.batches) < batches and len(self.items) < _MOST_ERRORS:
+            if (item := next(self._rest, None)) is None:
+                return bool(self.batches)
+            self.items.append(item)
+        return True
 
 
 class StreamBatches:
@@ -50,10 +75,10 @@ class StreamBatches:
 
     Args:
         loader: Holds the script's arguments, as torch has checked and completed them.
-        options: The loader's ``seed``, ``remainder``, ``rank`` and ``size``.
+        options: The loader's ``seed``, ``remainder``, ``rank``, ``size`` and ``skip_ahead``.
     """
 
-    is_shuffled = True
+    is_random = True
 
     def __init__(self, loader: data.DataLoader[Any], options: Mapping[str, Any]):
         if isinstance(loader.dataset, data.IterDataPipe):
@@ -67,92 +92,143 @@ class StreamBatches:
         self._rank: int = options.pop("rank")
         self.size: int = options.pop("size")
         seed = options.pop("seed", None)
-        remainder = options.pop("remainder", "drop")
+        remainder = options.pop("remainder", None)
+        skips_ahead = options.pop("skip_ahead", False)
         if options:
             raise OptionError(f"{min(options)}= does not apply to an IterableDataset; omit it")
-        if remainder not in ("drop", "uneven"):
+        if remainder not in (None, "drop", "uneven"):
             raise OptionError.unknown("remainder of a stream", remainder, ("drop", "uneven"))
-        if seed is None:
-            generator = loader.generator or torch.default_generator
-            seed = default_seed(generator.initial_seed(), self.size)
+        if remainder == "drop" and self.size > 1 and not is_shared(self.size):
+            warn(
+                f"remainder='drop' is ignored for an IterableDataset with size={self.size}, "
+                "because it is unknown which ranks of the job read it. Make its shards equally long"
+            )
         if loader.persistent_workers and self._rank == 0:
             log.warning(
                 "persistent_workers=True is ignored for an IterableDataset, because a resumed run "
                 "would lack what the workers have kept from earlier epochs"
             )
+        traits = ("stream", _length_of(loader.dataset)) if seed is None else None
+        self._seeds = BatchSeeds(loader.dataset, traits)
+        if seed is None:
+            generator = loader.generator or torch.default_generator
+            seed = default_seed(generator.initial_seed(), self.size)
         self._seed = int(seed)
-        self._ends_together = remainder == "drop" and is_shared(self.size)
+        self._ends_together = remainder != "uneven" and is_shared(self.size)
         self._batch_size = loader.batch_size
         self._workers = max(1, loader.num_workers)
-        self._has_state = _has_state(loader.dataset)
+        self._uses_state = has_state(loader.dataset) and not skips_ahead
         self._now = _Cursor(0, {})
         self._counted = 0
         self._is_saved = False
         self._has_compared_ranks = False
+        self._has_changed = False
+        """Whether a worker has skipped other batches than the saved run had read."""
+        self._unfinished: tuple[int, tuple[str, ...]] | None = None
+        """The last epoch that was begun and not read to its end, with its first batches' hashes."""
         self._skip_list: SkipList | None = None
         self._name = ""
         register_sampler(self)
 
     # --- reading --------------------------------------------------------------------------
 
-    def read(self, loader: data.DataLoader[Any]) -> Generator[Any, None, None]:
-        """Yield and count the remaining batches of the epoch."""
+    def read(self, loader: data.DataLoader[Any], trains: bool) -> Generator[Any, None, None]:
         epoch = self.epoch
-        key = (self._seed, epoch, int(self._rank))
-        workers = torch_loader(loader, _SeededStream(loader, key, self._now), derive_seed(*key))
-        items = (item for item in workers if item is not None)
+        key = self._seeds.key(self._seed, epoch, self._rank)
+        reader = StreamReader(
+            loader, key, dict(self._now.workers), self._now.turn, self._uses_state
+        )
         # Reading one batch ahead tells whether the current one is the epoch's last.
-        ahead = list(islice(items, 2))
-        if not self._has_compared_ranks:
-            self._has_compared_ranks = True
-            self._warn_of_duplicates(ahead)
-        has_batch = self._all_have(bool(ahead))
-        while has_batch:
-            worker, progress, batch = ahead.pop(0)
-            ahead = ahead or list(islice(items, 1))
-            has_batch = self._all_have(bool(ahead))
-            done = self._position.consumed
-            self._now = _Cursor(epoch, {**self._now.workers, worker: progress}, worker + 1)
+        ahead = _Ahead(self._batches_of(torch_loader(loader, reader, derive_seed(*key))))
+        has_batch = ahead.fill(2)
+        self._check_beginning(ahead, trains)
+        has_batch = self._all_have(has_batch)
+        # The errors at the end of this rank's stream are raised, even though no batch follows.
+        while ahead.items and (has_batch or not ahead.batches):
+            item = ahead.items.popleft()
+            if isinstance(item.batch, FailedBatch):
+                yield item.batch  # It counts only if the script goes on.
+                self._now = self._now.after(item)
+                ahead.fill(1)
+                continue
+            has_batch = self._all_have(ahead.fill(1))
+            done = self.position.consumed
+            self._now = self._now.after(item)
             self._counted += 1
             if self._skip_list is not None:
                 span = Span(self._name, epoch, done, done + 1)
                 if self._skip_list.drops(span):
                     continue
                 self._skip_list.counted.append(CountedBatch(span))
+            if not has_batch:
+                self._unfinished = None
             self._now = self._now._replace(at_epoch_end=not has_batch)
             try:
-                yield batch
+                yield item.batch
             finally:
                 self._now = self._now._replace(at_epoch_end=None)
-        self._end_epoch(epoch)
+        self.end_epoch(epoch)
+
+    def _batches_of(self, workers: Iterable[NotedBatch | str]) -> Iterator[NotedBatch]:
+        """Yield the workers' batches, and take note of what else they report."""
+        for item in workers:
+            if isinstance(item, str):
+                self._has_changed |= item == HAS_CHANGED
+                continue
+            if item.note.has_drawn and not self._seeds.has_drawn:
+                self._seeds.note_draw(self._seed, self._rank, "stream")
+            yield item
 
     def _all_have(self, has_batch: bool) -> bool:
-        """Return whether every rank has another batch. The flags stay on the host."""
-        if not self._ends_together:
-            return has_batch
-        group = world.current().group
-
-        def reduce() -> bool:
-            flag = np.array([has_batch], np.int64)
-            group.comm.allreduce(flag, world.Min)
-            return bool(flag[0])
-
-        return bool(group.run(world.CallSignature("DataLoader", "next batch"), reduce))
-
-    def _warn_of_duplicates(self, items: list[Any]) -> None:
-        digests = tuple(_digest(batch) for _, _, batch in items)
-        found = gather(digests, self.size)
-        if self._ends_together and not self._now.workers and any(found) and not all(found):
-            raise OptionError(
-                f"the IterableDataset yields no batch on rank {found.index(())}, so no rank could "
-                "train. Split it into at least one shard per rank, or pass remainder='uneven' to "
-                "evaluate"
+        """Return whether every rank has another batch, and warn if any stream has changed."""
+        flags = np.array([has_batch, not self._has_changed], np.int64)  # They stay on the host.
+        self._has_changed = False
+        if self._ends_together:
+            group = world.current().group
+            signature = world.CallSignature("DataLoader", "next batch")
+            group.run(signature, lambda: group.comm.allreduce(flags, world.Min))
+        if not flags[1]:
+            message = (
+                f"the IterableDataset yields other samples in epoch {self.epoch} than before the "
+                "checkpoint, so skipping ahead repeats some and loses others. Seed its shuffling "
+                "and augmentation with the epoch, or let them use the global random numbers"
             )
-        known = [x for x in found if x and None not in x]
+            # Without the collective, only this rank knows.
+            warn_of_omission("position", message, self._rank if self._ends_together else 0)
+        return bool(flags[0])
+
+    def _check_beginning(self, ahead: _Ahead, trains: bool) -> None:
+        """Warn if the first batches are those of another rank, worker or epoch."""
+        is_at_start = not self._now.workers
+        if self._has_compared_ranks and not is_at_start:
+            return
+        digests = tuple(digest_of(item.batch) for item in ahead.batches)
+        if not self._has_compared_ranks:
+            self._has_compared_ranks = True
+            self._warn_of_duplicates(ahead, digests)
+        if is_at_start:
+            if trains and all(digests) and self._unfinished == (self.epoch - 1, digests):
+                warn(
+                    "each epoch begins with the same batches of the IterableDataset and ends "
+                    "early, so the rest is never trained on. Tell the stream the epoch, or take "
+                    "all steps from one iterator, loader.endless()"
+                )
+            self._unfinished = (self.epoch, digests) if digests else None
+
+    def _warn_of_duplicates(self, ahead: _Ahead, digests: tuple[str, ...]) -> None:
+        found = gather((bool(ahead.items), digests), self.size)
+        has_items = [has_any for has_any, _ in found]
+        if self._ends_together and not self._now.workers and len(set(has_items)) > 1:
+            raise OptionError(
+                f"the IterableDataset yields no batch on rank {has_items.index(False)}, so no rank "
+                "could train. Split it into at least one shard per rank, or pass "
+                "remainder='uneven' to evaluate"
+            )
+        known = [x for _, x in found if x and all(x)]
         if len(set(known)) < len(known):
             who = "ranks"
             share = "hvd.rank() and hvd.size()"
-        elif digests in known and len(set(digests)) < len({worker for worker, _, _ in items}):
+        elif digests in known and len(set(digests)) < len({x.note.worker for x in ahead.batches}):
             who = "workers"
             share = "torch.utils.data.get_worker_info()"
         else:
@@ -163,11 +239,7 @@ class StreamBatches:
         )
         warn_of_omission("shard", message, self._rank)
 
-    # --- the position, with the methods of ShardedSampler ---------------------------------
-
-    @property
-    def position(self) -> "StreamBatches":
-        return self
+    # --- the position ---------------------------------------------------------------------
 
     @property
     def epoch(self) -> int:
@@ -178,10 +250,10 @@ class StreamBatches:
         return self._now.at_epoch_end
 
     @property
-    def _position(self) -> Position:
+    def position(self) -> Position:
         return Position(self.epoch, sum(x.batches for x in self._now.workers.values()))
 
-    def _bookmark(self) -> Callable[[], None]:
+    def bookmark(self) -> Callable[[], None]:
         cursor = self._now
         counted = self._counted
         reported = [] if self._skip_list is None else list(self._skip_list.counted)
@@ -194,12 +266,12 @@ class StreamBatches:
 
         return go_back
 
-    def _restart(self, epoch: int) -> None:
+    def restart(self, epoch: int) -> None:
         self._now = _Cursor(epoch, {})
 
-    def _end_epoch(self, epoch: int) -> None:
+    def end_epoch(self, epoch: int) -> None:
         if epoch == self.epoch:
-            self._restart(epoch + 1)
+            self.restart(epoch + 1)
 
     def _use(self) -> SamplerUse:
         batch = (self._batch_size or 1) * self.size
@@ -216,22 +288,23 @@ class StreamBatches:
 
     def state_dict(self) -> dict[str, Any]:
         self._is_saved = True
+        workers = (self._now.workers.get(n, Progress()) for n in range(self._workers))
         return {
             "epoch": self.epoch,
             "seed": self._seed,
+            "salt": self._seeds.salt,
             "layout": self._layout,
             "turn": self._now.turn,
-            "workers": [
-                self._now.workers.get(n, _Progress())._asdict() for n in range(self._workers)
-            ],
+            "workers": [dict(vars(progress)) for progress in workers],
         }
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        workers = {n: _Progress(**x) for n, x in enumerate(state["workers"]) if x["batches"]}
+        workers = {n: Progress(**x) for n, x in enumerate(state["workers"]) if x["batches"]}
         self._seed = state["seed"]
+        self._seeds.load_state_dict(state)
         self._now = _Cursor(state["epoch"], workers, state["turn"])
         if workers and state["layout"] != self._layout:
-            self._restart(self.epoch)
+            self.restart(self.epoch)
             message = (
                 f"the position in the IterableDataset was saved with {state['layout']}, but this "
                 f"run has {self._layout}, so epoch {self.epoch} starts again from its first batch. "
@@ -239,85 +312,15 @@ class StreamBatches:
             )
             warn_of_omission("position", message, self._rank)
         elif workers and self._rank == 0:
-            how = "skipping ahead, which reads them again; a state_dict() would avoid that"
-            if self._has_state and all(x.state is not None for x in workers.values()):
+            how = "skipping ahead, which reads them again"
+            if self._uses_state and all(x.state is not None for x in workers.values()):
                 how = "its load_state_dict()"
-            done = self._position.consumed
+            done = self.position.consumed
             log.info("the IterableDataset resumes after %d batches by %s", done, how)
 
 
-class _SeededStream(data.IterableDataset[Any]):
-    """Yields a worker's batches from a position on, each with the worker and its progress."""
-
-    def __init__(self, loader: data.DataLoader[Any], key: tuple[int, ...], start: _Cursor):
-        self.dataset: Any = loader.dataset
-        self._collate = loader.collate_fn
-        self._batch_size = loader.batch_size
-        self._drop_last = loader.drop_last
-        self._key = key
-        self._start = start
-
-    def __iter__(self) -> Iterator[tuple[int, _Progress, Any] | None]:
-        info = data.get_worker_info()
-        worker = 0 if info is None else info.id
-        start = self._start.workers.get(worker, _Progress())
-        if worker < self._start.turn:
-            yield None  # torch begins each round with worker 0, so pass the turn on.
-        if start.has_ended:
-            return
-        dataset = self.dataset
-        has_state = _has_state(dataset)
-        if has_state and info is None:  # As with workers, reading must not move the script's own.
-            dataset = copy.deepcopy(dataset)
-        first = 0
-        with seeded(derive_seed(*self._key, worker)):
-            if has_state and start.state is not None:
-                dataset.load_state_dict(copy.deepcopy(start.state))
-                first = start.batches
-            samples = iter(dataset)
-        size = self._batch_size or 1
-        for number in count(first):
-            with seeded(derive_seed(*self._key, worker, number)):
-                # islice would call iter() again, which restarts a stream that is its own iterator.
-                batch = _take(samples, size)
-                has_ended = len(batch) < size
-                if not batch or (has_ended and self._drop_last):
-                    return
-                if number < start.batches:
-                    continue
-                collated = self._collate(batch if self._batch_size else batch[0])
-            state = copy.deepcopy(dataset.state_dict()) if has_state else None
-            yield worker, _Progress(number + 1, has_ended, state), collated
-            if has_ended:
-                return
-
-
-def _take(samples: Iterator[Any], size: int) -> list[Any]:
-    batch: list[Any] = []
-    with suppress(StopIteration):
-        while len(batch) < size:
-            batch.append(next(samples))
-    return batch
-
-
-def _has_state(dataset: object) -> bool:
-    return hasattr(dataset, "state_dict") and hasattr(dataset, "load_state_dict")
-
-
-class _ValuePickler(pickle.Pickler):
-    """Pickles tensors by their values, whereas torch includes the addresses of their storages."""
-
-    def persistent_id(self, value: object) -> bytes | None:
-        if not isinstance(value, torch.Tensor):
-            return None
-        return value.detach().cpu().contiguous().view(-1).view(torch.uint8).numpy().tobytes()
-
-
-def _digest(batch: object) -> bytes | None:
-    """Return a hash of a batch's contents, or None if they cannot be serialized."""
-    content = io.BytesIO()
+def _length_of(stream: Any) -> int | None:
     try:
-        _ValuePickler(content).dump(batch)
-    except (pickle.PicklingError, AttributeError, RuntimeError, TypeError, ValueError):
+        return len(stream)
+    except Exception:  # Streams of unknown length raise all kinds of errors.
         return None
-    return hashlib.blake2b(content.getbuffer(), digest_size=8).digest()

@@ -1,49 +1,16 @@
-"""Seeding of batches, and the torch loader whose workers read them."""
+"""The torch loader whose workers read the batches, and the way of their errors to the script."""
 
-import hashlib
-import random
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, NoReturn
 
-import numpy as np
 import torch
+from torch._utils import ExceptionWrapper
 from torch.utils.data import DataLoader, Dataset, get_worker_info
 
-
-def derive_seed(*keys: object) -> bytes:
-    """Hash plain Python values into a seed that is the same in every process."""
-    return hashlib.blake2b(repr(keys).encode(), digest_size=24).digest()
-
-
-@contextmanager
-def seeded(seed: bytes, *generators: torch.Generator) -> Iterator[None]:
-    """Seed the host's global RNGs and ``generators`` for a block, and then restore their states."""
-    if get_worker_info() is not None:  # A worker has no other use for its random numbers.
-        _seed(seed, generators)
-        yield
-        return
-    torch_states = [(x, x.get_state()) for x in (torch.default_generator, *generators)]
-    numpy_state = np.random.get_state(legacy=False)
-    python_state = random.getstate()
-    _seed(seed, generators)
-    try:
-        yield
-    finally:
-        for generator, state in torch_states:
-            generator.set_state(state)
-        np.random.set_state(numpy_state)
-        random.setstate(python_state)
-
-
-def _seed(seed: bytes, generators: tuple[torch.Generator, ...]) -> None:
-    # torch.manual_seed would also seed the GPUs, whose random numbers belong to the model.
-    for generator in (torch.default_generator, *generators):
-        generator.manual_seed(int.from_bytes(seed[:8]))
-    # All three are Mersenne Twisters, which could draw the same numbers from the same seed.
-    np.random.seed(np.frombuffer(seed[8:16], "<u4"))
-    random.seed(int.from_bytes(seed[16:]))
+from hpc_dl import world
+from hpc_dl.comm.serial import ChildCommunicator
+from hpc_dl.core.loaded_batches import FailedBatch
 
 
 def torch_loader(
@@ -68,6 +35,18 @@ def torch_loader(
     )
 
 
+def failed_batch(error: Exception) -> FailedBatch:
+    """Return the exception that is being handled, to be raised as torch's loader would."""
+    if (info := get_worker_info()) is None:
+        return FailedBatch(partial(_raise, error))
+    wrapper: Any = ExceptionWrapper(where=f"in DataLoader worker process {info.id}")
+    return FailedBatch(wrapper.reraise)
+
+
+def _raise(error: Exception) -> NoReturn:
+    raise error
+
+
 def _identity(batch: object) -> object:
     return batch
 
@@ -76,5 +55,8 @@ def _start_worker(worker_init_fn: Callable[[int], None] | None, worker: int) -> 
     # Scripts configure their dataset through this frozen record, so it must not show our wrapper.
     info: Any = get_worker_info()
     object.__setattr__(info, "dataset", info.dataset.dataset)
+    comm = world.current().comm if world.is_initialized() else None
+    if isinstance(comm, ChildCommunicator) and comm.was_asked:  # while it imported the script
+        comm.warn_in_loader_worker()
     if worker_init_fn is not None:
         worker_init_fn(worker)

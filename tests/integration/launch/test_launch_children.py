@@ -98,7 +98,7 @@ import torch
 import hpc_dl.torch as hvd
 
 hvd.init()
-OF_THE_IMPORT = hvd.rank()
+OF_THE_IMPORT = (hvd.rank(), hvd.size()) if CASES[0][1] == "import" else None
 
 class Stream(torch.utils.data.IterableDataset):
     def __init__(self, asks):
@@ -106,7 +106,8 @@ class Stream(torch.utils.data.IterableDataset):
         self.share = (hvd.rank(), hvd.size())
 
     def __iter__(self):
-        rank, size = (hvd.rank(), hvd.size()) if self.asks else self.share
+        rank, size = (hvd.rank(), hvd.size()) if self.asks is True else self.share
+        rank, size = OF_THE_IMPORT or (rank, size)
         return iter(range(rank, 4, size))
 
 if __name__ == "__main__":
@@ -118,9 +119,19 @@ NO_RANK = "is not a rank, so hvd.rank() is 0 and hvd.size() is 1"
 
 
 @pytest.mark.needs("torch")
-@pytest.mark.parametrize("context", [pytest.param("spawn", marks=pytest.mark.slow), "forkserver"])
-def test_a_loader_worker_that_asks_for_its_rank_warns(launch: Launch, context: str) -> None:
-    done = launch(f"CASES = [({context!r}, True)]\n{STREAMS}", options=("--timeout", 200))
+@pytest.mark.parametrize(
+    ("context", "asks"),
+    [
+        ("forkserver", True),
+        ("spawn", "import"),
+        pytest.param("spawn", True, marks=pytest.mark.slow),
+        pytest.param("forkserver", "import", marks=pytest.mark.slow),
+    ],
+)
+def test_a_loader_worker_that_asks_for_its_rank_warns(
+    launch: Launch, context: str, asks: object
+) -> None:
+    done = launch(f"CASES = [({context!r}, {asks!r})]\n{STREAMS}", options=("--timeout", 200))
     assert done.code == 0, done.err
     assert done.out.count(f"{context} [0, 1, 2, 3]") == 2
     assert done.err.count(NO_RANK) == 1, done.err

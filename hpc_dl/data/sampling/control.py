@@ -1,0 +1,129 @@
+"""The interface through which ``hvd.DataLoader`` drives a `ShardedSampler`."""
+
+from collections.abc import Callable, Generator, Iterable
+from dataclasses import replace
+from typing import TypeVar
+
+from hpc_dl.data.sampling.batch_split import Division
+from hpc_dl.data.sampling.blocks import BlockOrder
+from hpc_dl.data.sampling.order import Order, Remainder
+from hpc_dl.data.sampling.sampler import Batches, ShardedSampler
+from hpc_dl.data.sampling.state import EpochSegment, Position
+from hpc_dl.errors import OptionError
+
+T = TypeVar("T")
+
+#: The attributes of a sampler that a loop over ``count`` replaces.
+_LOOP_STATE = (
+    "_position",
+    "_segment",
+    "_previous_segment",
+    "_in_batch",
+    "_epoch_end",
+    "_all_have_batch",
+    "_weight",
+    "_shares",
+    "_counted",
+    "_uncounted",
+    "_restored",
+    "_looped",
+    "_redistributed",
+)
+
+
+class SamplerControl:
+    """The operations on a sampler that a loader needs, and that a script must not use.
+
+    Args:
+        sampler: The sampler, or its ``batches``.
+    """
+
+    def __init__(self, sampler: ShardedSampler | Batches):
+        self.sampler = sampler._sampler if isinstance(sampler, Batches) else sampler
+
+    @property
+    def order(self) -> Order:
+        """The samples of each epoch."""
+        return self.sampler._order
+
+    @property
+    def division(self) -> Division:
+        """The split of the global batches among the ranks."""
+        return self.sampler._division
+
+    @property
+    def position(self) -> Position:
+        """The position. Unlike ``sampler.epoch``, it is not noted as the script's question."""
+        return self.sampler._position
+
+    @property
+    def place(self) -> int:
+        """The place of the next global batch in the order of its epoch."""
+        return int(self.sampler._next_span().start)
+
+    @property
+    def has_costs(self) -> bool:
+        """Whether the batches are formed by the costs of their samples."""
+        return self.sampler._costs is not None
+
+    def count(self, batches: Iterable[T]) -> Generator[T, None, None]:
+        """Run the loop of ``sampler.count``, without its message about a restored epoch."""
+        return self.sampler._count(batches, explains=False)
+
+    def set_remainder(self, remainder: Remainder, drop_last: bool) -> None:
+        """Choose how epochs end. Unlike ``draws``, ``drop_last`` follows the world size."""
+        if drop_last and self.division.has_budget:
+            raise OptionError("drop_last=True does not apply to the batches of a budget; omit it")
+        remainder = "drop" if drop_last else remainder
+        self.sampler._division = replace(self.division, remainder=remainder, drops_last=drop_last)
+
+    def set_seed(self, seed: int) -> None:
+        """Adopt the seed of a state that is about to be loaded."""
+        sampler = self.sampler
+        sampler._order = replace(self.order, seed=seed)
+        sampler._full_steps = None, 0
+        if sampler._block_order is not None:
+            sampler._block_order = BlockOrder(self.order, sampler._block_order.blocks)
+
+    def resize(self, samples: int, draws: int) -> None:
+        """Change the length of the epochs, for a sampler without weights, costs or blocks."""
+        self.sampler._order = replace(self.order, samples=samples, length=draws)
+
+    def follow_world(self, rank: int, size: int) -> None:
+        """Shard over other ranks from here on, unless a ``Checkpointer`` sees to that."""
+        sampler = self.sampler
+        if not sampler._members and (self.division.rank, sampler.size) != (rank, size):
+            sampler._set_ranks(rank, range(size))
+            sampler._segment = sampler._assigned(sampler._segment, self.position.consumed)
+
+    def restart(self, epoch: int) -> None:
+        """Move to the start of an epoch, even from within it."""
+        self.sampler._begin(EpochSegment(epoch))
+        self.sampler._redistributed = False
+        self.sampler._begin_balance()
+
+    def end_epoch(self, epoch: int) -> None:
+        """Start the epoch after ``epoch``, unless it has already started."""
+        self.sampler._end_epoch(epoch)
+
+    def bookmark(self) -> Callable[[], None]:
+        """Return a function that returns to this position, even to the middle of a `count`."""
+        sampler = self.sampler
+        values = {name: getattr(sampler, name) for name in _LOOP_STATE}
+        numbers = sampler._numbers
+        unconfirmed = list(sampler._unconfirmed)
+        reported = [] if sampler._skip_list is None else list(sampler._skip_list.counted)
+
+        def go_back() -> None:
+            has_counted = sampler._counted != values["_counted"]
+            is_measured = has_counted and sampler._shares is values["_shares"]
+            vars(sampler).update(values)
+            sampler._unconfirmed = list(unconfirmed)
+            if sampler._numbers != numbers:
+                sampler._segment = sampler._assigned(sampler._segment, sampler._position.consumed)
+            if sampler._skip_list is not None:
+                sampler._skip_list.replace_counted(sampler._name, reported)
+            if is_measured:  # The speeds include steps that are now undone.
+                sampler._begin_balance()
+
+        return go_back

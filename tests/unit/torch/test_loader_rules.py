@@ -1,0 +1,430 @@
+"""Where ``hvd.DataLoader`` goes beyond torch's: seeds, long epochs, warnings and refusals."""
+
+import copy
+import itertools
+import random
+import threading
+import time
+import tracemalloc
+from functools import partial
+
+import numpy as np
+import pytest
+import torch
+from torch.utils import data
+
+import hpc_dl.torch as hvd
+from hpc_dl.core import omissions, samplers
+from hpc_dl.data import ShardedSampler
+from hpc_dl.errors import OptionError
+from hpc_dl.torch.loading import draws, seeds
+
+pytestmark = pytest.mark.filterwarnings("ignore:This DataLoader will create", "ignore:.*fork")
+
+Loader = partial(hvd.DataLoader, rank=0, size=1)
+FORK = {"num_workers": 1, "multiprocessing_context": "fork"}
+
+
+@pytest.fixture(autouse=True)
+def fresh(monkeypatch):
+    torch.manual_seed(0)
+    monkeypatch.setattr(omissions, "reported", {})
+    monkeypatch.setattr(samplers, "has_unsalted_seeds", False)
+    seeds._drawing.clear()
+
+
+def warnings():
+    return "\n".join(omissions.reported)
+
+
+def flat(batches):
+    return [x for batch in batches for x in batch.tolist()]
+
+
+class Simulator(data.Dataset):
+    def __init__(self, length, draw=random.random):
+        self.length, self.draw = length, draw
+
+    def __len__(self):
+        return self.length
+
+    def __getitem__(self, index):
+        return self.draw()
+
+
+class Stream(data.IterableDataset):
+    def __init__(self, samples):
+        self.samples = samples
+
+    def __iter__(self):
+        return iter(self.samples())
+
+
+# --- seeds --------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda n, shuffle: Loader(Simulator(n), 4, shuffle=shuffle),
+        lambda n, shuffle: Loader(Simulator(16), 4, shuffle=shuffle),
+        lambda n, shuffle: Loader(Simulator(n), 4),
+        lambda n, shuffle: Loader(Simulator(24), 4, sampler=data.SubsetRandomSampler(range(n))),
+        lambda n, shuffle: Loader(Simulator(n), sampler=data.DistributedSampler(range(n), 1, 0)),
+        lambda n, shuffle: hvd.DataLoader(Simulator(n), sampler=ShardedSampler(n, 0, 1, 1)),
+    ],
+)
+def test_training_and_validation_draw_different_numbers(make):
+    training, validation = make(16, True), make(8, False)
+    assert not set(flat(training)) & set(flat(validation))
+    assert not warnings()
+
+
+def test_default_seeds_do_not_depend_on_a_count_of_creations():
+    assert flat(Loader(Simulator(8), 4, True)) == flat(Loader(Simulator(8), 4, True))
+
+
+def test_an_explicit_seed_and_the_order_are_those_of_0_5_0():
+    with seeds.seeded(seeds.derive_seed(7, 0, 0, 0)):
+        expected = [random.random(), random.random()]
+    assert flat(Loader(Simulator(8), 2, seed=7))[:2] == expected
+    assert flat(Loader(range(9), 2, True)) == list(ShardedSampler(9, 0, 1, 2, seed=0))
+
+
+@pytest.mark.parametrize("dataset", [Simulator(8), Stream(lambda: [random.random()] * 8)])
+def test_a_state_of_0_5_0_keeps_its_numbers_through_later_saves(dataset):
+    old = Loader(dataset, 2, seed=0)
+    state = old.state_dict()
+    state.pop("salt", None)
+    for _ in range(2):
+        loader = Loader(dataset, 2)
+        loader.load_state_dict(state)
+        state = loader.state_dict()
+    assert flat(loader) == flat(old) != flat(Loader(dataset, 2))
+
+
+@pytest.mark.parametrize("workers", [{}, pytest.param(FORK, marks=pytest.mark.system)])
+@pytest.mark.parametrize("draw", [random.random, np.random.rand, lambda: torch.rand(()), None])
+@pytest.mark.parametrize("is_stream", [False, True])
+def test_loaders_that_still_draw_the_same_numbers_warn(draw, is_stream, workers):
+    def make(**options):
+        dataset = Simulator(4, draw or int)
+        if is_stream:
+            dataset = Stream(lambda: ((draw or int)() for _ in range(4)))
+        return Loader(dataset, 2, **workers, **options)
+
+    kept = [make(), make(seed=0), make(seed=0)]
+    kept.append(Loader(kept[0].dataset, 2))
+    epochs = [tuple(flat(loader)) for loader in kept]
+    assert len(set(epochs)) == (2 if draw else 1)
+    assert not warnings()
+    assert tuple(flat(make())) == epochs[0]
+    assert ("same random numbers" in warnings()) == (draw is not None)
+
+
+def test_a_background_thread_without_workers_gets_a_warning():
+    thread = threading.Thread(target=lambda: list(Loader(range(4))))
+    thread.start()
+    thread.join()
+    assert "background thread" in warnings()
+
+
+def test_looks_at_a_simulator_get_a_warning_even_without_shuffling():
+    for dataset in (range(8), Simulator(8)):
+        assert not warnings()
+        loader = Loader(dataset, 2)
+        for _ in range(10):
+            next(iter(loader))
+    assert "same one" in warnings()
+
+
+# --- errors -------------------------------------------------------------------------------
+
+
+def test_a_save_after_an_error_retries_that_batch():
+    loader = Loader([1, 1, 0, 1], None, collate_fn=lambda x: 1 // x)
+    try:
+        for _ in loader:
+            pass
+    except ZeroDivisionError:
+        assert loader.state_dict()["consumed"] == 2
+        assert next(iter(loader)) == 1  # The loop has ended, so this one begins a new epoch.
+
+
+@pytest.mark.system
+def test_an_iterator_does_not_report_its_end_after_a_timeout():
+    batches = iter(Loader(Simulator(4, partial(time.sleep, 3)), timeout=0.1, **FORK))
+    with pytest.raises(RuntimeError, match="timed out"):
+        next(batches)
+    with pytest.raises(OptionError, match=r"cannot continue after .*timed out"):
+        next(batches)
+
+
+def test_an_iterator_begins_at_its_first_batch_and_can_be_closed():
+    loader = Loader(range(8), 2)
+    batches = iter(loader)
+    loader.load_state_dict({**loader.state_dict(), "consumed": 2})
+    assert flat(itertools.islice(batches, 2)) == [2, 3, 4, 5]
+    batches.close()
+    assert list(batches) == []
+    assert flat(loader) == list(range(8))
+    assert iter(Loader(Stream(list)))
+
+
+def test_a_stream_that_always_fails_raises_each_time():
+    batches = iter(Loader(Stream(lambda: map(lambda x: 1 // x, itertools.repeat(0)))))  # noqa: C417
+    for _ in range(250):
+        with pytest.raises(ZeroDivisionError):
+            next(batches)
+
+
+def test_an_endless_iterator_refuses_what_it_cannot_do():
+    with pytest.raises(OptionError, match="no batch in epoch 0"):
+        next(Loader(Stream(list)).endless())
+    loader = Loader(range(4))
+    for _ in loader.epochs(1):
+        with pytest.raises(OptionError, match="within loader"):
+            next(loader.endless())
+
+
+def test_an_endless_iterator_follows_a_restore_and_tells_a_stream_the_epoch():
+    stream = Stream(lambda: [stream.epoch] * 2)
+    stream.set_epoch = partial(setattr, stream, "epoch")
+    loader = Loader(stream, None)
+    batches = loader.endless()
+    next(batches)
+    state = loader.state_dict()
+    assert list(itertools.islice(batches, 4)) == [0, 1, 1, 2]
+    loader.load_state_dict(state)
+    assert list(itertools.islice(batches, 4)) == [0, 1, 1, 2]
+
+
+# --- long epochs --------------------------------------------------------------------------
+
+
+class Counting:
+    def __init__(self, length):
+        self.length = length
+
+    def __len__(self):
+        return self.length
+
+    def __iter__(self):
+        return (random.randrange(50) + int(torch.randint(50, ())) for _ in range(self.length))
+
+
+class Cheap(Counting):
+    def __iter__(self):
+        return (number % 100 for number in range(self.length))
+
+
+@pytest.mark.parametrize(
+    "sampler",
+    [
+        data.SequentialSampler(range(10**10)),
+        data.DistributedSampler(range(10**10), 8192, 8191, shuffle=False),
+        data.RandomSampler(range(100), True, 10**10),
+        data.RandomSampler(range(100), False, 10**10),
+        range(10**10),
+        Cheap(10**10),
+    ],
+    ids=lambda sampler: type(sampler).__name__,
+)
+def test_a_long_epoch_needs_no_memory(sampler):
+    tracemalloc.start()
+    try:
+        loader = hvd.DataLoader(range(10**10), 4, sampler=sampler, rank=8191, size=8192)
+        assert len(flat(itertools.islice(loader, 3))) == 12
+        assert tracemalloc.get_traced_memory()[1] < 20 << 20
+    finally:
+        tracemalloc.stop()
+    assert len(loader) == -(-(10**10) // (4 * 8192))
+
+
+@pytest.mark.parametrize("length", [21, 64, 101])
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda n: data.RandomSampler(range(10), True, n),
+        lambda n: data.RandomSampler(range(2**40), True, n),
+        lambda n: data.RandomSampler(range(10), True, n, torch.Generator()),
+        lambda n: data.RandomSampler(range(7), False, n),
+        lambda n: data.RandomSampler(range(20), False, n, torch.Generator()),
+        Counting,
+    ],
+)
+def test_an_epoch_that_is_drawn_in_chunks_has_the_order_of_0_5_0(make, length, monkeypatch):
+    """That release stored all that the sampler yields under the seed of the epoch."""
+    monkeypatch.setattr(draws, "_CHUNK", 16)
+    monkeypatch.setattr(draws, "MOST_STORED", 30)
+
+    def create():
+        return hvd.DataLoader(range(2**40), 2, sampler=make(length), seed=3, rank=2, size=3)
+
+    before = seeds.RandomStates.capture()
+    loader = create()
+    for epoch in loader.epochs(2):
+        sampler = make(length)
+        with seeds.seeded(seeds.derive_seed(3, epoch), *draws.generators_of(sampler)):
+            order = list(sampler)
+        expected = (order + order[: -length % 3])[2::3]
+        found = [(batch.tolist(), loader.state_dict()) for batch in loader]
+        assert [x for batch, _ in found for x in batch] == expected
+        resumed = create()
+        resumed.load_state_dict(found[-3][1])
+        assert flat(resumed) == found[-2][0] + found[-1][0]
+    assert before.are_current()
+    assert not warnings()
+
+
+@pytest.mark.parametrize("items", [40, 48, 70])
+def test_the_length_of_a_long_sampler_must_be_exact(items, monkeypatch):
+    monkeypatch.setattr(draws, "_CHUNK", 16)
+    monkeypatch.setattr(draws, "MOST_STORED", 30)
+    monkeypatch.setattr(Cheap, "__len__", lambda _: 64)
+    with pytest.raises(OptionError, match="must be exact"):
+        list(Loader(range(100), sampler=Cheap(items)))
+
+
+# --- changes ------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("owner", "name", "value"),
+    [
+        ("loader.sampler", "weights", torch.eye(8)[0]),
+        ("loader.sampler", "num_samples", 4),
+        ("loader.sampler", "batch_size", 4),
+        ("loader.batch_sampler", "batch_size", 4),
+        ("loader.batch_sampler", "drop_last", True),
+        ("sampler", "weights", torch.eye(8)[0]),
+        ("sampler", "num_samples", 4),
+        ("sampler", "replacement", False),
+    ],
+)
+def test_a_new_setting_is_refused_at_the_next_epoch(owner, name, value):
+    sampler = data.WeightedRandomSampler([1.0] * 8, 8)
+    loader = Loader(range(8), 2, sampler=sampler)
+    owners = {"loader.sampler": loader.sampler, "loader.batch_sampler": loader.batch_sampler}
+    sampler.weights = sampler.weights.clone()
+    list(copy.deepcopy(loader))
+    list(loader)
+    setattr(owners.get(owner, sampler), name, value)
+    with pytest.raises(OptionError, match=f"{name} of the loader's"):
+        list(loader)
+
+
+@pytest.mark.parametrize("is_repeated", [False, True])
+@pytest.mark.parametrize("is_custom", [False, True])
+def test_an_edited_sampler_is_followed_and_a_resume_without_the_edit_warns(is_custom, is_repeated):
+    def create(edits):
+        sampler = [0, 1] * 4 if is_custom else data.WeightedRandomSampler([1.0, 1.0], 8)
+        loader = Loader(range(2), 2, sampler=sampler)
+        if edits and is_custom:
+            sampler[:] = [0] * 6
+        elif edits:
+            sampler.weights[1] = 0
+        return loader
+
+    loader = create(edits=True)
+    found = [(batch.tolist(), loader.state_dict()) for batch in loader]
+    assert [batch for batch, _ in found] == [[0, 0]] * (3 if is_custom else 4)
+    loader = create(edits=is_repeated)
+    loader.load_state_dict(found[0][1])
+    assert (flat(loader) == [0] * (2 * len(found) - 2)) == is_repeated
+    assert ("another order for epoch 0" in warnings()) != is_repeated
+
+
+@pytest.mark.parametrize(
+    "change",
+    [lambda x: x[::-1], lambda x: x[:20], lambda x: x[:30] + x[31:], lambda x: x],
+    ids=["reordered", "shorter", "one removed", "unchanged"],
+)
+def test_skipping_ahead_warns_of_a_changed_stream(change):
+    samples = [{"text": f"sample {number}"} for number in range(100)]
+    loader = Loader(Stream(lambda: samples), 2)
+    state = [loader.state_dict() for _ in loader][19]
+    loader = Loader(Stream(lambda: copy.deepcopy(change(samples))), 2)
+    loader.load_state_dict(state)
+    list(loader)
+    assert ("yields other samples" in warnings()) == (change(samples) != samples)
+
+
+class Buffered(data.IterableDataset):
+    """Its state lacks the samples in its buffer."""
+
+    done = 0
+
+    def __iter__(self):
+        while self.done < 12:
+            self.done += 4
+            yield from range(self.done - 4, self.done)
+
+    def state_dict(self):
+        return {"done": self.done}
+
+    def load_state_dict(self, state):
+        self.done = state["done"]
+
+
+def test_a_stream_with_a_lossy_state_can_skip_ahead():
+    for skip_ahead, expected in ((False, 4), (True, 2)):
+        loader = Loader(Buffered(), 2, skip_ahead=skip_ahead)
+        states = [loader.state_dict() for _ in loader]
+        loader = Loader(Buffered(), 2, skip_ahead=skip_ahead)
+        loader.load_state_dict(states[0])
+        assert flat(loader) == list(range(expected, 12))
+
+
+@pytest.mark.parametrize(("steps", "takes_epoch"), [(2, False), (2, True), (6, False)])
+def test_a_stream_that_trains_on_the_same_first_batches_gets_a_warning(steps, takes_epoch):
+    stream = Stream(lambda: range(stream.first, stream.first + 12))
+    loader = Loader(stream, 2)
+    validation = Loader(Buffered(), 2)
+    for epoch in loader.epochs(3):
+        stream.first = epoch if takes_epoch else 0
+        list(itertools.islice(loader, steps))
+        list(itertools.islice(validation, 2))
+    assert ("same batches" in warnings()) == (steps < 6 and not takes_epoch)
+
+
+# --- options ------------------------------------------------------------------------------
+
+N = 26
+#: Each option, and what shows that it was honoured. That gets the batches of both ranks.
+OPTIONS = {
+    "draws": ({"draws": 12}, lambda every, steps: len(every) <= 12),
+    "weights": ({"weights": [0] + [1] * (N - 1)}, lambda every, steps: 0 not in every),
+    "distinct": (
+        {"weights": [0] + [1] * (N - 1), "replacement": False, "draws": 12},
+        lambda every, steps: len(set(every)) == len(every),
+    ),
+    "drop_last": ({"drop_last": True}, lambda every, steps: len(set(map(sum, steps))) == 1),
+    "global_batch": ({"global_batch": True}, lambda every, steps: sum(steps[0]) <= 4),
+    "costs": ({"costs": [1] * N}, lambda every, steps: True),
+    "shuffle": ({"shuffle": True}, lambda every, steps: every[:6] != [0, 2, 4, 6, 8, 10]),
+    "reversed": ({"sampler": range(N - 1, -1, -1)}, lambda every, steps: every[0] == N - 1),
+    "unbatched": ({"batch_size": None}, lambda every, steps: steps[0] == (1, 1)),
+    "skip_ahead": ({"skip_ahead": True}, lambda every, steps: False),
+    "replacement": ({"replacement": True}, lambda every, steps: True),
+}
+
+
+@pytest.mark.parametrize("names", list(itertools.combinations(OPTIONS, 2)), ids=" ".join)
+def test_each_pair_of_options_is_honoured_or_refused(names):
+    options = {"batch_size": 4} | OPTIONS[names[1]][0] | OPTIONS[names[0]][0]
+    try:
+        loaders = [hvd.DataLoader(range(N), rank=rank, size=2, **options) for rank in range(2)]
+    except (OptionError, ValueError):
+        return
+    batches = [[np.atleast_1d(batch).tolist() for batch in loader] for loader in loaders]
+    every = [x for own in batches for batch in own for x in batch]
+    steps = list(zip(*([len(batch) for batch in own] for own in batches), strict=True))
+    assert [name for name in names if not OPTIONS[name][1](every, steps)] == []
+    is_ignored = options.get("replacement", False) and "weights" not in options
+    assert ("replacement=True is ignored" in warnings()) == is_ignored
+
+
+def test_a_stream_says_that_it_cannot_end_together_with_unknown_ranks():
+    hvd.DataLoader(Stream(list), rank=1, size=5, remainder="drop")
+    assert "remainder='drop' is ignored" in warnings()
