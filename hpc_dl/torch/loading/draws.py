@@ -6,7 +6,7 @@ dataset. Every rank has to go through the whole epoch, but a long one is never i
 
 import hashlib
 from bisect import bisect_right
-from collections.abc import Callable, Iterator, Sequence, Sized
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import accumulate, islice
 from typing import Any
@@ -41,7 +41,7 @@ class Draw:
 
     def __init__(self, sampler: Any, seed: int, epoch: int):
         self._name = type(sampler).__name__
-        if not isinstance(sampler, Sized):
+        if not hasattr(sampler, "__len__"):
             raise OptionError(
                 f"the {self._name} has no __len__, so its epochs cannot be sharded; add one, or "
                 "pass shuffle=True instead of the sampler"
@@ -103,7 +103,8 @@ def _chunks_of(sampler: Any, seed: bytes, epoch: int) -> Iterator[_Chunk]:
         for layer in _layers_of(sampler):
             if hasattr(layer, "set_epoch"):
                 layer.set_epoch(epoch)
-        items = map(plain, sampler)  # islice would restart a sampler that is its own iterator.
+        # Without `map`, islice would restart a sampler that is its own iterator.
+        items: Iterator[Any] = map(plain, sampler)
         states = RandomStates.capture(*generators)
     is_complete = False
     while not is_complete:
