@@ -18,6 +18,10 @@ class NotedBatch(NamedTuple):
 
 @dataclass
 class FailedBatch:
-    """The error of a sample or of ``collate_fn``. Unlike an exception, it ends no generator."""
+    """The error of a sample or of ``collate_fn``. Unlike an exception, it ends no generator.
+
+    A loop that counts batches yields it twice: before it is counted, and after. The loader asks
+    for the second only if the script goes on, so a run that saves and ends retries the batch.
+    """
 
     reraise: Callable[[], NoReturn]

@@ -572,9 +572,7 @@ class ShardedSampler:
                     "sampler.rest() whenever it starts"
                 )
             is_dropped = self._skip_list is not None and self._skip_list.drops(self._next_span())
-            has_failed = isinstance(batch, FailedBatch)
-            if has_failed and not is_dropped:
-                # It counts only if the script goes on, so a run that saves and ends retries it.
+            if isinstance(batch, FailedBatch) and not is_dropped:
                 yield batch
             segment, began = self._segment, self._position
             own, samples = self.next_batch_size, self.advance()
@@ -584,7 +582,7 @@ class ShardedSampler:
             if is_dropped:
                 assert self._skip_list is not None
                 del self._skip_list.counted[-1:], self._unconfirmed[-1:]
-            elif not has_failed:
+            else:
                 self._epoch_end = segment.position(began.consumed + samples) if at_end else None
                 self._in_batch = True
                 try:

@@ -51,8 +51,10 @@ class IndexedBatches:
         """A sampler whose order is not ours. ``sampler`` then shards the places in its output."""
         self._custom_yields_batches = False
         self._draws: int | None = options.get("draws")
-        self._lengths: dict[int, int] = {}
-        """The number of items that the custom sampler has yielded, by epoch."""
+        self._first_length = 0
+        """The number of items that the custom sampler has yielded for epoch 0 when it was new."""
+        self._last_length: tuple[int, int] | None = None
+        """The last epoch that it has drawn since, and the number of items."""
         self._digest = ""
         """The last epoch that was begun, and a hash of what the script contributes to its order."""
         self._has_default_seed = False
@@ -96,14 +98,14 @@ class IndexedBatches:
                 copied.append(given)
             else:
                 first = Draw(given, options["seed"], 0)
-                options["samples"] = self._lengths[0] = first.length
+                options["samples"] = self._first_length = first.length
             # The sampler would warn of "uneven", which is how a loader is meant to evaluate.
             self.sampler = ShardedSampler(remainder="pad", **options)
         self._control = SamplerControl(self.sampler)
         self._control.set_remainder(remainder, drop_last)
         self._settings = _Settings(copied, self.sampler, given)
         # Two samplers may divide one dataset into a training and a validation set.
-        traits = (self._length, self._is_shuffled, self._lengths.get(0))
+        traits = (self._length, self._is_shuffled, self._first_length)
         self._seeds = BatchSeeds(loader.dataset, None if has_own_seed else traits)
         self._check(loader, first)
 
@@ -198,20 +200,23 @@ class IndexedBatches:
     # --- epochs of a custom sampler, which may differ in length ---------------------------
 
     def _draw(self, epoch: int) -> Draw:
-        draw = Draw(self._custom, self._control.order.seed, epoch)
-        self._lengths[epoch] = draw.length
-        return draw
+        return Draw(self._custom, self._control.order.seed, epoch)
 
     def _resize(self, items: int) -> None:
         if self._custom is not None:
             self._control.resize(items, items if self._draws is None else min(items, self._draws))
 
     def steps(self, epoch: int | None) -> int:
-        """Return the number of this rank's batches in an epoch, or else in the latest one."""
-        if epoch is None or len(set(self._lengths.values())) < 2:
+        """Return the number of this rank's batches in an epoch, or else in the first."""
+        if self._custom is None:
             return len(self.sampler.batches)
+        items = self._first_length
+        if epoch is not None:
+            if self._last_length is None or self._last_length[0] != epoch:
+                self._last_length = epoch, self._draw(epoch).length
+            items = self._last_length[1]
         present = self._control.order.samples
-        self._resize(self._lengths[epoch] if epoch in self._lengths else self._draw(epoch).length)
+        self._resize(items)
         steps = len(self.sampler.batches)
         self._resize(present)
         return steps
@@ -241,7 +246,7 @@ class IndexedBatches:
         self._control.end_epoch(epoch)
 
     def state_dict(self) -> dict[str, Any]:
-        own = {"salt": self._seeds.salt, "order": self._digest, "first_epoch": self._lengths.get(0)}
+        own = {"order": self._digest, "first_epoch": self._first_length, **self._seeds.state_dict()}
         return self.sampler.state_dict() | {key: value for key, value in own.items() if value}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -249,13 +254,12 @@ class IndexedBatches:
         if self._has_default_seed and state["seed"] != self._control.order.seed:
             self._control.set_seed(state["seed"])
             if self._custom is not None:
-                self._lengths.clear()
-                self._draw(0)
-                self._draw(1)
+                self._first_length = self._draw(0).length
         if self._custom is not None:
             # Otherwise the data has changed, of which the sampler warns.
-            is_same = state.get("first_epoch", state["samples"]) == self._lengths[0]
-            self._resize(state["samples"] if is_same else self._lengths[0])
+            is_same = state.get("first_epoch", state["samples"]) == self._first_length
+            self._resize(state["samples"] if is_same else self._first_length)
+            self._last_length = None
         self.sampler.load_state_dict(state)
         self._seeds.load_state_dict(state)
         self._digest = state.get("order", "")
@@ -276,6 +280,7 @@ class IndexedBatches:
         draw = None
         if self._custom is not None:
             draw = self._draw(epoch)
+            self._last_length = epoch, draw.length
             self._resize(draw.length)
             digest = f"{epoch}:{draw.digest}"
         elif (weights := self._control.order.weights) is not None:  # They may be edited in place.
@@ -338,7 +343,7 @@ class IndexedBatches:
 
 
 class _Settings:
-    """Refuses the changes of a sampler that torch's loader would follow, and ours would ignore.
+    """Names the changes of a sampler that torch's loader would follow, and ours would ignore.
 
     Args:
         copied: The samplers of torch whose settings the loader has copied.
@@ -347,6 +352,7 @@ class _Settings:
     """
 
     def __init__(self, copied: list[Any], sampler: ShardedSampler, given: Any):
+        self._given = given
         self._values = [
             (owner, name, _on_host(getattr(owner, name)))
             for owner in copied
@@ -360,18 +366,29 @@ class _Settings:
             self._values += [(sampler, x, getattr(sampler, x, None)) for x in sorted(names)]
 
     def check(self) -> None:
-        """Raise ``OptionError`` if the script has assigned another value to a setting."""
+        """Refuse new weights and batch sizes with ``OptionError``, and warn of other changes."""
         for owner, name, value in self._values:
             present = getattr(owner, name, None)
             if present is value:
                 continue
-            if value is None or not np.array_equal(plain(present), plain(value)):
-                raise OptionError(
-                    f"{name} of the loader's {type(owner).__name__} has been changed, but the "
-                    "loader keeps the settings that it was created with, so that it can resume. "
-                    "Create a new loader, or pass a sampler class of your own and change that "
-                    "object, not loader.sampler"
-                )
+            in_effect = getattr(self._given, name, None) if value is None else value
+            if present is in_effect or _are_equal(present, in_effect):
+                continue
+            message = (
+                f"{name} of the loader's {type(owner).__name__} has been changed, but the loader "
+                "keeps the settings that it was created with, so that it can resume. Create a new "
+                "loader, or pass a sampler class of your own and change that object, not "
+                "loader.sampler"
+            )
+            if name in ("weights", "batch_size"):
+                raise OptionError(message)
+            warn(message)
+
+
+def _are_equal(first: object, second: object) -> bool:
+    kinds = (int, float, str, list, tuple, np.generic, np.ndarray, torch.Tensor)
+    are_values = isinstance(first, kinds) and isinstance(second, kinds)
+    return are_values and np.array_equal(plain(first), plain(second))
 
 
 def _on_host(setting: object) -> object:

@@ -84,10 +84,17 @@ class DataLoader(data.DataLoader[T_co]):
         self._restored_epoch = 0
 
     def __len__(self) -> int:
-        """Return the number of this rank's batches in a whole epoch, also after a resume."""
-        if isinstance(self._source, IndexedBatches):
-            return self._source.steps(self._passes.epoch)
-        return super().__len__()
+        """Return the number of this rank's batches in a whole epoch, also after a resume.
+
+        If the epochs differ, this is the current one within `epochs` or a ``for`` loop over the
+        loader, and otherwise the first.
+        """
+        if not isinstance(self._source, IndexedBatches):
+            return super().__len__()
+        running = self._passes.running
+        if running is not None and running.role is not Role.ENDLESS:
+            return len(self._source.sampler.batches)
+        return self._source.steps(self._passes.epoch)
 
     def __getstate__(self) -> dict[str, Any]:
         return {**vars(self), "_passes": copy.copy(self._passes), "_deferred": []}
@@ -167,11 +174,11 @@ class DataLoader(data.DataLoader[T_co]):
         # An iterator in a global variable is closed only after Python has cleared the modules.
         is_finalizing = sys.is_finalizing
         try:
-            for batch in own.batches:
-                own.yielded += not isinstance(batch, FailedBatch)
+            for batch in own:
                 yield batch
                 if passes.running is not own:
                     passes.return_to(own)
+                own.go_on()
             own.is_complete = True
         finally:
             if not is_finalizing():
@@ -188,18 +195,20 @@ class DataLoader(data.DataLoader[T_co]):
                 )
             own = passes.begin_endless(self._read)
             is_at_start = not self._source.position.consumed
+            counted = self._sampler._use().counted  # This includes batches that a rollback drops.
             try:
                 if isinstance(self._source, StreamBatches) and hasattr(self.dataset, "set_epoch"):
                     self.dataset.set_epoch(own.epoch)
-                for batch in own.batches:
-                    own.yielded += 1
+                for batch in own:
                     yield batch
                     if not passes.unwind_to(own):  # The position has moved, so follow it.
                         break
+                    own.go_on()
             finally:
                 if not is_finalizing():
                     passes.end(own)
-            if is_at_start and not own.yielded:
+            has_any = own.yielded or own.has_failed or self._sampler._use().counted != counted
+            if is_at_start and not has_any:
                 raise OptionError(
                     f"loader.endless() has no batch in epoch {own.epoch} on this rank"
                 )

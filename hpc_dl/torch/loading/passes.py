@@ -31,11 +31,12 @@ Other loops take the remaining transitions:
 Only the methods of ``Passes`` change these states, and none of them communicates.
 """
 
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Iterator
 from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Any
 
+from hpc_dl.core.loaded_batches import FailedBatch
 from hpc_dl.data.sampling.state import Position
 from hpc_dl.errors import OptionError
 from hpc_dl.torch.loading.ranks import warn
@@ -74,6 +75,21 @@ class Pass:
     has_steps: bool = False
     """Whether ``Checkpointer.step`` was called during it."""
     is_complete: bool = False
+    has_failed: bool = False
+    """Whether its last item was a `FailedBatch` that has not been counted yet."""
+
+    def __iter__(self) -> Iterator[Any]:
+        for batch in self.batches:
+            self.has_failed = isinstance(batch, FailedBatch)
+            self.yielded += not self.has_failed
+            yield batch
+
+    def go_on(self) -> None:
+        """Count a batch whose error the script has caught."""
+        if self.has_failed:
+            self.has_failed = False
+            self.yielded += 1
+            next(self.batches)
 
 
 class Passes:
@@ -239,6 +255,8 @@ class Passes:
         while own is not None and own.outer is not None and own.yielded <= 1:
             self.end(own)  # The script has kept the iterator of a look.
             own = self.running
+        if own is not None:
+            own.go_on()
         stepped = own
         if own is None and self._last is not None and self.epoch is not None:
             stepped = self._last[0]  # The script reports one step for each epoch.

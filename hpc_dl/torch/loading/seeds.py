@@ -108,8 +108,14 @@ class BatchSeeds:
         key = (int(seed), int(epoch), int(rank))
         return (self.salt, *key) if self.salt else key
 
+    def state_dict(self) -> dict[str, Any]:
+        """Return the entries for the loader's state."""
+        return {"unsalted_seeds": True} if samplers.has_unsalted_seeds else {"salt": self._salt}
+
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continue with the numbers of a saved run, unless the script has passed a seed."""
+        if state.get("unsalted_seeds"):  # A rank that joins an elastic job reads no checkpoint.
+            samplers.has_unsalted_seeds = True
         if self._is_default:
             self._salt = state.get("salt", "")
 
@@ -122,16 +128,21 @@ class BatchSeeds:
         self._numbers = (self.salt, *numbers)
         if not self._is_default:
             return
-        twins = [x for x in _drawing if x._numbers == self._numbers]
-        if any(twin._dataset is not self._dataset for twin in twins):
+        try:
+            own: object = weakref.ref(self._dataset)
+        except TypeError:  # A list or a range, for which `collate_fn` has drawn.
+            own = id(self._dataset)
+        first = _drawing.setdefault(self._numbers, own)
+        is_same = first() is self._dataset if isinstance(first, weakref.ref) else first == own
+        if not is_same:
             warn(
                 "two loaders draw the same random numbers for different datasets, so simulated "
                 "validation data may repeat the training data. Pass different values of seed= to "
                 "them, or the same value if their batches are meant to pair up",
                 kind="seed",
             )
-        _drawing.add(self)
 
 
-#: The loaders with default seeds whose batches have drawn random numbers.
-_drawing = weakref.WeakSet[BatchSeeds]()
+#: For the random numbers that loaders with default seeds have drawn, the first one's dataset. It
+#: may be gone by now, if the script has stored its batches.
+_drawing: dict[tuple[object, ...], object] = {}

@@ -147,8 +147,9 @@ class StreamBatches:
         while ahead.items and (has_batch or not ahead.batches):
             item = ahead.items.popleft()
             if isinstance(item.batch, FailedBatch):
-                yield item.batch  # It counts only if the script goes on.
+                yield item.batch
                 self._now = self._now.after(item)
+                yield item.batch
                 ahead.fill(1)
                 continue
             has_batch = self._all_have(ahead.fill(1))
@@ -190,8 +191,8 @@ class StreamBatches:
         if not flags[1]:
             message = (
                 f"the IterableDataset yields other samples in epoch {self.epoch} than before the "
-                "checkpoint, so skipping ahead repeats some and loses others. Seed its shuffling "
-                "and augmentation with the epoch, or let them use the global random numbers"
+                "checkpoint, so skipping ahead repeats some and loses others. Tell it the epoch "
+                "from your loop, as with set_epoch(), and seed its shuffling with that"
             )
             # Without the collective, only this rank knows.
             warn_of_omission("position", message, self._rank if self._ends_together else 0)
@@ -292,7 +293,7 @@ class StreamBatches:
         return {
             "epoch": self.epoch,
             "seed": self._seed,
-            "salt": self._seeds.salt,
+            **self._seeds.state_dict(),
             "layout": self._layout,
             "turn": self._now.turn,
             "workers": [dict(vars(progress)) for progress in workers],

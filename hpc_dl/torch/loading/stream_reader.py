@@ -91,7 +91,7 @@ class StreamReader(data.IterableDataset[Any]):
         if done.has_ended:
             return
         dataset = self.dataset
-        if self._uses_state and info is None:  # As with workers, the script's own must not move.
+        if has_state(dataset) and info is None:  # As with workers, the script's own must not move.
             dataset = copy.deepcopy(dataset)
         loads_state = self._uses_state and done.state is not None
         with seeded(derive_seed(*self._key, worker)):
@@ -178,7 +178,14 @@ def has_state(dataset: Any) -> bool:
 def _copied(batch: Any) -> Any:
     """Copy the arrays and containers of a batch. ``deepcopy`` would copy all that a view is of."""
     if isinstance(batch, torch.Tensor):
-        return batch if batch.requires_grad else batch.clone()
+        if batch.requires_grad:
+            return batch
+        tensor = batch.clone()
+        # Only a process that uses CUDA has pinned memory, and the question would initialize it.
+        if torch.cuda.is_initialized() and batch.is_pinned():
+            tensor = tensor.pin_memory()
+        vars(tensor).update(vars(batch))
+        return tensor
     if isinstance(batch, np.ndarray):
         return batch.copy(order="K")
     if isinstance(batch, tuple) and hasattr(batch, "_fields"):
@@ -187,6 +194,8 @@ def _copied(batch: Any) -> Any:
         return type(batch)(map(_copied, batch))
     if isinstance(batch, dict | UserDict):
         result: MutableMapping[Any, Any] = copy.copy(batch)
+        if getattr(batch, "__dict__", None) is batch:  # Its items are also its attributes.
+            result.__dict__ = result  # type: ignore[assignment]
         with suppress(TypeError):  # An immutable subclass.
             for key, value in batch.items():
                 result[key] = _copied(value)

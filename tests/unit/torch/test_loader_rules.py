@@ -14,7 +14,9 @@ import torch
 from torch.utils import data
 
 import hpc_dl.torch as hvd
+from hpc_dl.checkpoint import Checkpointer
 from hpc_dl.core import omissions, samplers
+from hpc_dl.core.skip_list import SkipList, Span
 from hpc_dl.data import ShardedSampler
 from hpc_dl.errors import OptionError
 from hpc_dl.torch.loading import draws, seeds
@@ -122,6 +124,20 @@ def test_loaders_that_still_draw_the_same_numbers_warn(draw, is_stream, workers)
     assert ("same random numbers" in warnings()) == (draw is not None)
 
 
+def test_a_validation_set_that_was_drawn_first_is_remembered():
+    validation = flat(Loader(Stream(lambda: [random.random()])))
+    assert flat(Loader(Stream(lambda: [random.random()]))) == validation
+    assert "same random numbers" in warnings()
+
+
+def test_a_rank_that_joins_a_run_of_0_5_0_learns_that_from_the_loader(monkeypatch):
+    monkeypatch.setattr(samplers, "has_unsalted_seeds", True)
+    state = Loader(range(4)).state_dict()
+    samplers.has_unsalted_seeds = False
+    Loader(range(4)).load_state_dict(state)
+    assert flat(Loader(Simulator(4))) == flat(Loader(Simulator(4), seed=0))
+
+
 def test_a_background_thread_without_workers_gets_a_warning():
     thread = threading.Thread(target=lambda: list(Loader(range(4))))
     thread.start()
@@ -149,6 +165,56 @@ def test_a_save_after_an_error_retries_that_batch():
     except ZeroDivisionError:
         assert loader.state_dict()["consumed"] == 2
         assert next(iter(loader)) == 1  # The loop has ended, so this one begins a new epoch.
+
+
+@pytest.mark.parametrize("dataset", [[1, 0, 1, 0], Stream(lambda: [1, 0, 1, 0])])
+def test_a_step_after_an_error_uses_up_that_batch(dataset, tmp_path):
+    def run(name, stop):
+        loader = Loader(dataset, None, collate_fn=lambda x: 1 // x)
+        log = []
+        with Checkpointer(tmp_path / name, every_steps=1, async_save=False) as checkpoint:
+            batches = loader.endless()
+            for _ in range(checkpoint.track(loader=loader, log=log).restore() or 0, stop):
+                try:
+                    log.append(next(batches))
+                except ZeroDivisionError:
+                    log.append(0)
+                checkpoint.step()
+        return log
+
+    hvd.init()
+    try:
+        for stop in range(1, 6):
+            run(str(stop), stop)
+            assert run(str(stop), 7) == [1, 0, 1, 0, 1, 0, 1]
+    finally:
+        hvd.shutdown()
+
+
+def test_an_endless_iterator_passes_over_an_epoch_that_a_rollback_has_blamed():
+    loader = Loader(range(2), 2)
+    skip_list = SkipList()
+    skip_list.spans = [Span("loader", 1, 0, 2)]
+    loader.use_skip_list(skip_list, "loader")
+    assert len(list(itertools.islice(loader.endless(), 3))) == 3
+    assert loader.sampler.epoch == 4
+
+
+def test_a_copy_of_a_streams_batch_keeps_its_attributes():
+    class AttributeDict(dict):
+        def __init__(self, **items):
+            super().__init__(items)
+            self.__dict__ = self
+
+    def collate(samples):
+        x = torch.tensor(samples)
+        x.lengths = [1]
+        return AttributeDict(x=x)
+
+    for batch in Loader(Stream(lambda: range(3)), collate_fn=collate):
+        assert batch.x.lengths == [1]
+        batch.x = None
+        assert batch == {"x": None}
 
 
 @pytest.mark.system
@@ -302,16 +368,44 @@ def test_the_length_of_a_long_sampler_must_be_exact(items, monkeypatch):
         ("sampler", "replacement", False),
     ],
 )
-def test_a_new_setting_is_refused_at_the_next_epoch(owner, name, value):
+def test_a_new_setting_is_refused_or_warned_of_at_the_next_epoch(owner, name, value):
     sampler = data.WeightedRandomSampler([1.0] * 8, 8)
     loader = Loader(range(8), 2, sampler=sampler)
     owners = {"loader.sampler": loader.sampler, "loader.batch_sampler": loader.batch_sampler}
     sampler.weights = sampler.weights.clone()
     list(copy.deepcopy(loader))
+    loader.sampler.num_samples = 8
     list(loader)
+    assert not warnings()
     setattr(owners.get(owner, sampler), name, value)
-    with pytest.raises(OptionError, match=f"{name} of the loader's"):
-        list(loader)
+    if name in ("weights", "batch_size"):
+        with pytest.raises(OptionError, match=f"{name} of the loader's"):
+            list(loader)
+    else:
+        assert len(list(loader)) == 4
+        assert f"{name} of the loader's" in warnings()
+
+
+def test_the_length_does_not_depend_on_the_epochs_that_a_process_has_seen():
+    class Growing:
+        def set_epoch(self, epoch):
+            self.epoch = epoch
+
+        def __len__(self):
+            return lengths[self.epoch]
+
+        def __iter__(self):
+            return iter(range(len(self)))
+
+    lengths = [4, 4, 5, 4, 6]
+    loader = Loader(range(9), sampler=Growing())
+    found = [(len(loader), [loader.state_dict() for _ in loader]) for _ in loader.epochs(5)]
+    assert [length for length, _ in found] == lengths
+    for epoch, (_, states) in enumerate(found):
+        loader = Loader(range(9), sampler=Growing())
+        loader.load_state_dict(states[1])
+        assert len(loader) == 4
+        assert [len(loader) for _ in loader.epochs(5)] == lengths[epoch:]
 
 
 @pytest.mark.parametrize("is_repeated", [False, True])
@@ -370,7 +464,9 @@ class Buffered(data.IterableDataset):
 def test_a_stream_with_a_lossy_state_can_skip_ahead():
     for skip_ahead, expected in ((False, 4), (True, 2)):
         loader = Loader(Buffered(), 2, skip_ahead=skip_ahead)
+        next(iter(loader))
         states = [loader.state_dict() for _ in loader]
+        assert len(states) == 6
         loader = Loader(Buffered(), 2, skip_ahead=skip_ahead)
         loader.load_state_dict(states[0])
         assert flat(loader) == list(range(expected, 12))
