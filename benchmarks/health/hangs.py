@@ -5,7 +5,7 @@ The cut link needs root. torchfrtrace needs `tabulate`. To compare with NVIDIA's
 
 hpc_dl diagnoses each kind five times, and the other tools once. In ``hpc_dl.torch``, skipped or
 mismatched collectives do not hang, but raise a ``MismatchError`` with the line. The recorded
-figures of hpc_dl and of the healthy runs are from ``--no-compare --no-overhead --jobs 3``.
+figures of hpc_dl are from ``--no-compare --no-overhead``, with three or four jobs at a time.
 """
 
 import importlib.util

@@ -117,7 +117,9 @@ mount --bind "$2/disk-$1" "$2/local"
 mount -t tmpfs -o mode=755 tmpfs "$2/munge"
 munged --key-file="$2/munge.key" --socket="$2/munge/socket" --pid-file="$2/munge/pid" \\
     --log-file="$2/munge/log" --seed-file="$2/munge/seed"
-exec slurmd -D -f "$3" -N "$1"
+# The shell stays as the node's init. proctrack/pgid waits forever for orphans that nobody reaps.
+slurmd -D -f "$3" -N "$1"
+exit
 """
 
 
