@@ -120,3 +120,29 @@ def test_the_benchmark_of_make_test_gpu(hpc_dl):
     output = hpc_dl("launch", "--nproc-per-node", "gpu", ROOT / "benchmarks/gpu.py", "--tiny")
     for title in ("ResNet-50, ms/step", "GPT-2 size, ms/step", "encode and decode, GB/s"):
         assert output.count(title) == 1
+
+
+def test_the_loader_pins_its_batches_and_not_the_state_of_a_stream(launch):
+    script = """
+import random, torch
+import hpc_dl.torch as hvd
+hvd.init()
+torch.cuda.set_device(hvd.local_rank())
+class Noisy(torch.utils.data.Dataset):
+    def __len__(self): return 4
+    def __getitem__(self, index): return torch.rand(2)
+class Stream(torch.utils.data.IterableDataset):
+    def __iter__(self): return iter(torch.rand(4, 2))
+    def state_dict(self): return {"random": (1, 2), "tensor": torch.ones(1)}
+    def load_state_dict(self, state): pass
+def pinning(samples): return torch.stack(samples).pin_memory()
+for dataset in (Noisy(), Stream()):
+    for options in ({"pin_memory": True, "num_workers": 1}, {"collate_fn": pinning}):
+        loader = hvd.DataLoader(dataset, 2, **options)
+        for batch in loader:
+            assert batch.is_pinned(), options
+            state = loader.state_dict()
+        for worker in state.get("workers", []):
+            assert worker["state"]["random"] == (1, 2) and not worker["state"]["tensor"].is_pinned()
+print("pinned")"""
+    assert "pinned" in launch(script, ranks=1)

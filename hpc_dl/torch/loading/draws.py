@@ -110,7 +110,7 @@ def _chunks_of(sampler: Any, seed: bytes, epoch: int) -> Iterator[_Chunk]:
     while not is_complete:
         with seeded(seed, *generators):
             states.restore()
-            chunk = list(islice(items, _CHUNK))
+            chunk: list[Any] = list(islice(items, _CHUNK))
             states = RandomStates.capture(*generators)
         is_complete = len(chunk) < _CHUNK
         are_indices = set(map(type, chunk)) == {int} and max(map(abs, chunk)) < 1 << 63
