@@ -84,7 +84,7 @@ class Draw:
         return item if isinstance(chunk, list) else int(item)
 
     def _draw_next_chunk(self) -> None:
-        chunk = next(self._rest, [])
+        chunk: _Chunk = next(self._rest, [])
         start = self._starts[-1]
         end = start + len(chunk)
         if end == start or end > self.length or (end == self.length and any(map(len, self._rest))):
@@ -110,7 +110,7 @@ def _chunks_of(sampler: Any, seed: bytes, epoch: int) -> Iterator[_Chunk]:
     while not is_complete:
         with seeded(seed, *generators):
             states.restore()
-            chunk: list[Any] = list(islice(items, _CHUNK))
+            chunk = list(islice(items, _CHUNK))
             states = RandomStates.capture(*generators)
         is_complete = len(chunk) < _CHUNK
         are_indices = set(map(type, chunk)) == {int} and max(map(abs, chunk)) < 1 << 63
