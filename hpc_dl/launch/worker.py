@@ -165,7 +165,7 @@ def main(arguments: Sequence[str]) -> None:
         quiet = launcher_stderr is not None and launcher_stderr == _identify_stderr()
         _show_failure(report, error, quiet)
         raise SystemExit(report.code)
-    if report.resumable and control is None and batch is None:
+    if report.resumable and control is None and record is None:
         raise SystemExit(os.EX_TEMPFAIL)
 
 
