@@ -133,8 +133,8 @@ FAULTS = (
     Fault(
         "requeue left out",
         "hpc_dl/launch/slurm/supervisor.py",
-        'call("scontrol", "requeue", self.job) is not None):',
-        "True):",
+        'return call("scontrol", "requeue", self.job) is not None',
+        "return True",
         "unit/launch/test_slurm_supervisor.py",
     ),
     Fault(
