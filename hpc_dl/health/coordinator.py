@@ -30,8 +30,8 @@ from hpc_dl.health.run_files import RunFiles
 from hpc_dl.health.settings import (
     ABANDON_TICKS,
     ADDRESS,
-    ATTACHED,
     CHOSEN_RUN,
+    MAY_SERVE,
     SECRET,
     TICK,
     TIMEOUT_SAMPLE,
@@ -394,7 +394,7 @@ class Coordinator:
         hang = self._diagnose(nodes, missing, self._now - since)
         certain_at = self._certain_at(nodes)
         has_hung = detector.has_hung(self._now) and not missing
-        if ATTACHED in self._environ and self._last_step() == math.inf:
+        if MAY_SERVE in self._environ and self._last_step() == math.inf:
             # It may be a server or an evaluator beside the training, which waits for work.
             has_hung &= "waiting" in activities
         detector.record_survey(self._now)

@@ -27,8 +27,8 @@ TIMEOUT_SAMPLE = "the timeout of collectives"
 DEFAULT_HANG_TIMEOUT = 1800
 #: The PID of a worker and the socket of its monitor, for the ranks that its script starts.
 PARENT = "HPC_DL_MONITOR_PARENT"
-#: Set for a monitor that an attached rank has started. Its program may not be a training at all.
-ATTACHED = "HPC_DL_MONITOR_ATTACHED"
+#: Set for the monitor of ranks that have attached themselves only by creating a process group.
+MAY_SERVE = "HPC_DL_MONITOR_MAY_SERVE"
 #: A copy of ``verdict.VERDICT_SOCKET``, because the ranks need nothing else from that module.
 VERDICT_SOCKET = "HPC_DL_VERDICT_SOCKET"
 #: The name of the monitor's process.

@@ -90,15 +90,16 @@ def start_monitoring(place: RankPlacement, environ: MutableMapping[str, str]) ->
         _warn(place, error)
 
 
-def attach_to_monitor(place: RankPlacement, environ: Mapping[str, str]) -> None:
+def attach_to_monitor(place: RankPlacement, environ: Mapping[str, str], may_serve: bool) -> None:
     """Put a rank under hang detection in the middle of its script. A failure only prints a warning.
 
     torch's timeouts stay as they are, because the script has been written and run with them.
+    ``may_serve`` says that the program need not be a training, and so may be idle for good reason.
     """
     if _is_turned_off(place, environ):
         return
     parent, _, name = environ.get(PARENT, "").partition(" ")
-    inherited = {**environ, settings.ATTACHED: "1"}
+    inherited = {**environ, settings.MAY_SERVE: "1"} if may_serve else dict(environ)
     if "MASTER_PORT" in environ:  # These may differ between the agents of one torchrun job.
         for variable in ("PMIX_NAMESPACE", "TORCHELASTIC_RESTART_COUNT"):
             inherited.pop(variable, None)

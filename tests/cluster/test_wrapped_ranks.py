@@ -189,6 +189,17 @@ server.kill()"""
 
 
 @pytest.mark.slow
+def test_a_wrapped_script_of_ours_is_restarted_although_its_steps_are_not_counted(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    source = "from hpc_dl import world\nworld.init_framework()\n"
+    source += "time.sleep(0 if 'HPC_DL_STARTED_BEFORE' in os.environ else 100)"
+    job = submit(cluster, tmp_path, f"@ --hang-timeout 10 {WRAPPED}", source)
+    job.ends_as("COMPLETED", 0)
+    assert causes(job) == [("hang", "restart")]
+
+
+@pytest.mark.slow
 def test_no_stage_builds_on_one_that_has_hung(cluster: Cluster, tmp_path: Path) -> None:
     (tmp_path / "hang").touch()
     (tmp_path / "stages.sh").write_text(

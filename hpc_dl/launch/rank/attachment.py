@@ -92,7 +92,9 @@ def _attach_with_process_group(c10d: Any) -> None:
         if not c10d.is_initialized():
             place = find_place()
             # `mp.spawn` sets no variables, and the MPI backend passes no size.
-            attach(replace(place, rank=group_rank, size=group_size) if group_size > 0 else place)
+            if group_size > 0:
+                place = replace(place, rank=group_rank, size=group_size)
+            attach(place, may_serve=True)
         if _attached == os.getpid() and isinstance(timeout := options.get("timeout"), timedelta):
             from hpc_dl.health.start import respect_timeout
 
@@ -102,8 +104,12 @@ def _attach_with_process_group(c10d: Any) -> None:
     c10d._new_process_group_helper = create_group
 
 
-def attach(place: RankPlacement) -> None:
+def attach(place: RankPlacement, may_serve: bool = False) -> None:
     """Give this process the stop requests, the hang detection and the records of a worker.
+
+    Args:
+        place: The rank's placement.
+        may_serve: Whether it has only created a process group, as inference servers do too.
 
     Raises:
         Interrupted: An earlier training of this start has stopped on request.
@@ -122,10 +128,10 @@ def attach(place: RankPlacement) -> None:
             instrumentation.observed.rank_and_size = lambda: (place.rank, place.size or 1)
         return
     _attached = os.getpid()
-    _set_up(path, place)
+    _set_up(path, place, may_serve)
 
 
-def _set_up(path: Path, place: RankPlacement) -> None:
+def _set_up(path: Path, place: RankPlacement, may_serve: bool) -> None:
     from hpc_dl.core.stopping.stop_requests import SHELL_IGNORES
     from hpc_dl.health.start import attach_to_monitor
     from hpc_dl.launch.rank import outcome, resume_guard
@@ -137,7 +143,7 @@ def _set_up(path: Path, place: RankPlacement) -> None:
             faulthandler.enable(2)
     record = outcome.AttachedRecord(path, os.environ, place)
     is_first = record.begin_training()
-    attach_to_monitor(place, os.environ)
+    attach_to_monitor(place, os.environ, may_serve)
     instrumentation.prevent_ddp_deadlock()
     lightning.save_lightning_on_request()
     if place.rank == 0:
