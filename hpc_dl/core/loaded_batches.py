@@ -1,4 +1,4 @@
-"""What ``hvd.DataLoader`` passes through torch's loader in place of a batch.
+"""Wrappers that ``hvd.DataLoader`` passes through torch's loader in place of a batch.
 
 The sampler that counts the batches and the rehearsal that hashes them see these, and import no
 framework.

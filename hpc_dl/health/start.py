@@ -78,12 +78,7 @@ def start_monitoring(place: RankPlacement, environ: MutableMapping[str, str]) ->
         if ATTACH in environ:
             environ[PARENT] = f"{os.getpid()} {link.getpeername()[1:].decode()}"
         _introduce(link, monitor, place)
-        probe.Probe(link, monitor)
-        instrumentation.watch_steps()
-        instrumentation.watch_loaders()
-        instrumentation.watch_horovod()
-        if has_step_timeout:
-            instrumentation.watch_graphs()
+        _start_probe(link, monitor, has_step_timeout)
         instrumentation.prepare_collectives(timeout)
         independent_ranks.check.start(place.rank, place.size or 1)
     except Exception as error:
@@ -108,12 +103,7 @@ def attach_to_monitor(place: RankPlacement, environ: Mapping[str, str], may_serv
         attempts = int(_SPAWN_TIMEOUT / _PAUSE)
         link, monitor = found or _connect(place, inherited, _spawn_monitor, attempts)
         _introduce(link, monitor, place, parent=int(parent) if found else 0)
-        probe.Probe(link, monitor)
-        instrumentation.watch_steps()
-        instrumentation.watch_loaders()
-        instrumentation.watch_horovod()
-        if settings.step_timeout(environ):
-            instrumentation.watch_graphs()
+        _start_probe(link, monitor, settings.step_timeout(environ) > 0)
         instrumentation.prepare_collectives(None)
     except Exception as error:
         _warn(place, error)
@@ -129,6 +119,16 @@ def respect_timeout(timeout: timedelta) -> None:
         longest = probe.samplers.get(TIMEOUT_SAMPLE, lambda: default)()
         if timeout.total_seconds() > longest:
             probe.samplers[TIMEOUT_SAMPLE] = timeout.total_seconds
+
+
+def _start_probe(link: socket.socket, monitor: int, has_step_timeout: bool) -> None:
+    """Start to answer the monitor, and install the hooks whose counts it asks for."""
+    probe.Probe(link, monitor)
+    instrumentation.watch_steps()
+    instrumentation.watch_loaders()
+    instrumentation.watch_horovod()
+    if has_step_timeout:
+        instrumentation.watch_graphs()
 
 
 def _is_turned_off(place: RankPlacement, environ: Mapping[str, str]) -> bool:

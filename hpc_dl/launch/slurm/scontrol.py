@@ -112,7 +112,7 @@ def down_nodes(nodes: str) -> List[str]:
 
 
 class _Node(NamedTuple):
-    """What a job may require of a node."""
+    """The resources of a node that a job may require."""
 
     features: FrozenSet[str]
     gres: str

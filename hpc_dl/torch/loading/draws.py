@@ -28,7 +28,7 @@ _Chunk = Any
 
 
 class Draw:
-    """What a sampler yields in one epoch.
+    """The items of a sampler in one epoch.
 
     Args:
         sampler: A sampler or batch sampler. It and those that it wraps get ``set_epoch``.

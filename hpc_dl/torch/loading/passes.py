@@ -50,7 +50,7 @@ Read = Callable[[bool], Generator[Any, None, None]]
 
 
 class Role(Enum):
-    """What a pass is for."""
+    """The purpose of a pass."""
 
     UNDECIDED = auto()
     """It moves the position, but no step has shown yet that it trains."""

@@ -1,4 +1,4 @@
-"""What a loader needs of the object that reads its batches and keeps its position."""
+"""The interface of the object that reads a loader's batches and keeps its position."""
 
 from collections.abc import Callable, Generator, Mapping
 from typing import Any, Protocol

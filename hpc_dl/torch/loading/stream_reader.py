@@ -46,7 +46,7 @@ class Progress:
 
 @dataclass(frozen=True)
 class Note:
-    """What a worker sends along with a batch."""
+    """A worker's progress, which it sends along with each batch."""
 
     worker: int
     progress: Progress
