@@ -3,8 +3,8 @@
 import hpc_dl.keras as hvd
 
 hvd.init()
-model.compile(optimizer=hvd.DistributedOptimizer(keras.optimizers.Adam(1e-3 * hvd.size())), ...)
-model.fit(..., callbacks=[hvd.callbacks.BroadcastGlobalVariablesCallback(0)])
+model.compile(keras.optimizers.Adam(), ...)
+hvd.fit(model, x, y, ...)
 """
 
 import functools
@@ -37,10 +37,15 @@ from hpc_dl.keras.collectives import (
     join,
     reducescatter,
 )
+
+# It stays out of `__all__`, because a star import would hide a script's own `fit`.
+from hpc_dl.keras.fitting.training import fit as fit
 from hpc_dl.keras.model_broadcast import broadcast_global_variables
 from hpc_dl.keras.onebit import OneBitAdam, OneBitLamb
 from hpc_dl.keras.optimizer import DistributedOptimizer, PartialDistributedOptimizer, load_model
+from hpc_dl.keras.patches import accept_removed_argument as _accept_removed_argument
 from hpc_dl.keras.patches import reduce_evaluation_once as _reduce_evaluation_once
+from hpc_dl.keras.patches import shuffle_by_rank as _shuffle_by_rank
 from hpc_dl.keras.sync_batch_norm import sync_batch_norm_for
 from hpc_dl.world import (
     Adasum,
@@ -89,6 +94,9 @@ elif backend.NAME == "jax":
     from hpc_dl.keras.jax import step as _step
 
     _step.install()
+
+_accept_removed_argument.install()
+_shuffle_by_rank.install()
 
 Compression = backend.adapter.Compression
 

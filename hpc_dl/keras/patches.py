@@ -1,7 +1,7 @@
 """Process-wide patches of Keras internals, tested on Keras 3.7 to 3.16.
 
 They leave models without a distributed optimizer or a synchronized layer unchanged, except for
-`reduce_evaluation_once`.
+`reduce_evaluation_once` and the two patches for ``--as-horovod``.
 """
 
 import functools
@@ -13,15 +13,20 @@ from typing import Any
 
 import keras
 
+from hpc_dl.checkpoint.parts.base import is_model_parallel
+from hpc_dl.core.launcher_env import runs_as_horovod
 from hpc_dl.core.patching import patch
 from hpc_dl.errors import UnsupportedError
 from hpc_dl.keras import backend
+from hpc_dl.world import is_initialized, rank
 
 #: Takes a layer, its inputs, the axes to reduce and a mask, and returns the mean and variance.
 Moments = Callable[[Any, Any, Sequence[int], Any], tuple[Any, Any]]
 
 #: Keras calls one of these whenever a model starts to train, evaluate or predict.
 _MAKE_FUNCTIONS = [f"Model.make_{mode}_function" for mode in ("train", "test", "predict")]
+#: The attribute in which a data adapter keeps what `shuffle_by_rank` has added to its epoch.
+_SHUFFLE_OFFSET = "_hpc_dl_shuffle_offset"
 _model_hooks: list[Callable[[Any, bool], None]] = []
 
 
@@ -392,3 +397,65 @@ def refuse_unsynchronized(package: Any, is_synchronized: Callable[[Any], bool]) 
 
     call.__signature__ = inspect.signature(original)  # type: ignore[attr-defined]
     owner.call = call
+
+
+@patch(
+    "keras",
+    replaces=["Model.compile"],
+    feature="the argument experimental_run_tf_function of Horovod scripts",
+    only_if=runs_as_horovod,
+)
+def accept_removed_argument(package: Any) -> None:
+    """Accept ``experimental_run_tf_function``, as in Horovod's guide. Keras 2 ignores it too."""
+    original = package.Model.compile
+
+    @functools.wraps(original)
+    def compile_model(*args: Any, **kwargs: Any) -> Any:
+        kwargs.pop("experimental_run_tf_function", None)
+        return original(*args, **kwargs)
+
+    package.Model.compile = compile_model
+
+
+@patch(
+    "keras.src.trainers.data_adapters",
+    replaces=["get_data_adapter"],
+    feature="a shuffle of its own for each rank of a Horovod script",
+    only_if=runs_as_horovod,
+)
+def shuffle_by_rank(module: Any) -> None:
+    """Give each rank its own order, as in Keras 2. Keras 3.16 seeds it with only a count of epochs.
+
+    Horovod scripts rely on that if they give all data to each rank, and divide the steps.
+    """
+    original = module.get_data_adapter
+
+    @functools.wraps(original)
+    def get_data_adapter(*args: Any, **kwargs: Any) -> Any:
+        adapter = original(*args, **kwargs)
+        # The ranks of a distribution divide one order, or train on the same batches.
+        is_common = getattr(adapter, "_num_data_shards", 1) > 1 or is_model_parallel()
+        if is_initialized() and getattr(adapter, "_epoch", None) == 0 and not is_common:
+            adapter._epoch = (rank() << 16) % 2**31  # TensorFlow's seeds have 32 bits.
+            setattr(adapter, _SHUFFLE_OFFSET, adapter._epoch)
+        return adapter
+
+    module.get_data_adapter = get_data_adapter
+
+
+def is_shuffled_by_rank(source: Any) -> bool:
+    """Return whether `shuffle_by_rank` has changed the ``EpochIterator`` of a fit."""
+    return hasattr(getattr(source, "data_adapter", None), _SHUFFLE_OFFSET)
+
+
+def keep_common_order(source: Any) -> None:
+    """Undo `shuffle_by_rank` before the first epoch, for a fit that has begun without it."""
+    if not is_shuffled_by_rank(source):
+        return
+    adapter = source.data_adapter
+    epoch = adapter._epoch - vars(adapter).pop(_SHUFFLE_OFFSET)
+    if backend.NAME == "tensorflow":  # The pipeline of arrays has the count as a constant.
+        adapter._epoch = 0
+        distribute = source._distribute_strategy.experimental_distribute_dataset
+        source._distributed_dataset = distribute(adapter.get_tf_dataset())
+    adapter._epoch = epoch

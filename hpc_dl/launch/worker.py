@@ -18,6 +18,7 @@ import sys
 import tempfile
 import traceback
 from collections.abc import Mapping, MutableMapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 
 from hpc_dl.core.framework_variables import (
@@ -143,6 +144,9 @@ def main(arguments: Sequence[str]) -> None:
             error = original_error(error)
         as_horovod.explain_import_error(error)
         report = describe_error(error)
+        if remedy := as_horovod.keras2_remedy(error):
+            report = replace(report, summary=f"{report.summary.rstrip('.')}. {remedy}")
+            error.add_note(remedy)  # Without a launcher, the traceback is the last output.
 
     if os.getpid() != process:  # The exit of a child that the script forked is not the rank's.
         shutdown.skip_mpi_finalize(report.code)

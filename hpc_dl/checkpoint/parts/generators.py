@@ -100,15 +100,16 @@ def state_for_rank(states: Sequence[Any], rank: int, generator: SavableGenerator
         return states[rank]
     # In a large job, only this state and those equal to it are real; the others are hashes.
     source = states[rank % len(states)]
-    text = _fingerprint(source)
-    is_common = all(state is source or _fingerprint(state) == text for state in states)
+    text = fingerprint_of_state(source)
+    is_common = all(state is source or fingerprint_of_state(state) == text for state in states)
     if is_common and (len(states) > 1 or is_model_parallel()):
         return states[0]
     digest = hashlib.blake2b(f"{rank} {text}".encode(), digest_size=8)
     return generator.seeded(int.from_bytes(digest.digest(), "big") >> 1)
 
 
-def _fingerprint(state: Any) -> str:
+def fingerprint_of_state(state: Any) -> str:
+    """Return a text that is equal for equal RNG states."""
     return json.dumps(state, default=lambda array: np.asarray(array).tobytes().hex())
 
 

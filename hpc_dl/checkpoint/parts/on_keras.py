@@ -289,7 +289,8 @@ class ModelPart(LibraryPart):
     """The part for a Keras model or layer, including the optimizers that train it."""
 
     #: A rehearsal skips the notes on how to resume, which differ between a first and a later start.
-    _not_compared = "fit/(?!callbacks$)[^/]*"
+    #: So do the shapes from which a model is built, if the script has loaded it from a file.
+    _not_compared = "shapes|fit/(?!callbacks$)[^/]*"
     load_order = LOAD_FIRST
     reads_parts = True
     #: Optimizers that have parts of their own.
@@ -388,7 +389,7 @@ class ModelPart(LibraryPart):
         running = progress.running()
         state = {
             "fit": progress.rank_state if running is None else running.rank_state(),
-            "seeds": [generator.read() for generator in self._seeds()] or None,
+            "seeds": [generator.read() for generator in seed_generators(self.thing)] or None,
             "optimizer": None if optimizer is None else optimizer.rank_state(),
             "optimizers": {name: kept for name, kept in own.items() if kept is not None} or None,
         }
@@ -399,7 +400,9 @@ class ModelPart(LibraryPart):
         fits = entries_of_all(states, "fit")
         fit_progress(self.thing).rank_state = fits[rank] if len(fits) == size else None
         seeds = entries_of_all(states, "seeds")
-        for number, generator in enumerate(self._seeds()[: len(seeds[0])] if seeds else ()):
+        for number, generator in enumerate(
+            seed_generators(self.thing)[: len(seeds[0])] if seeds else ()
+        ):
             generator.write(state_for_rank([state[number] for state in seeds], rank, generator))
         optimizer = self._optimizer()
         if optimizer is not None:
@@ -413,15 +416,6 @@ class ModelPart(LibraryPart):
         variables = model_variables(self.thing)
         _check_filled(self.name, variables)
         return by_path([v for v in variables if v.name != SEED_VARIABLE])
-
-    def _seeds(self) -> list[SavableGenerator]:
-        if keras_api.is_keras2(self.thing):
-            sources = (getattr(x, "_random_generator", None) for x in self.thing._flatten_layers())
-            generators = (getattr(source, "_generator", None) for source in sources)
-            return [TensorFlowGenerator(x) for x in generators if x is not None]
-        return [
-            KerasSeedGenerator(v) for v in model_variables(self.thing) if v.name == SEED_VARIABLE
-        ]
 
     def _optimizer(self) -> Optimizer | None:
         optimizer = getattr(self.thing, "optimizer", None)
@@ -461,6 +455,15 @@ def _plain(config: Any) -> Any:
 def model_variables(model: Any) -> list[Any]:
     """Return the variables that a model has created so far."""
     return without_layer_state(model, model.variables) if _has_variables(model) else []
+
+
+def seed_generators(model: Any) -> list[SavableGenerator]:
+    """Return the generators of a model's layers, such as ``Dropout``."""
+    if keras_api.is_keras2(model):
+        sources = (getattr(x, "_random_generator", None) for x in model._flatten_layers())
+        generators = (getattr(source, "_generator", None) for source in sources)
+        return [TensorFlowGenerator(x) for x in generators if x is not None]
+    return [KerasSeedGenerator(v) for v in model_variables(model) if v.name == SEED_VARIABLE]
 
 
 def trainable_variables(model: Any) -> list[Any]:

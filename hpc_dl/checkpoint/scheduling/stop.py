@@ -235,6 +235,39 @@ def _is_watcher(handler: object) -> bool:
     return isinstance(getattr(handler, "__self__", None), StopWatcher)
 
 
+class _Forks(threading.local):
+    """Removes the watchers' handler of SIGTERM from a forked child before the signal can arrive.
+
+    Python drops the signals that a child receives just after the fork. A pool that is terminated
+    at once, as by Keras while it replays an epoch, would then wait for its worker forever.
+    """
+
+    mask: set[int | signal.Signals] | None = None
+
+    def block(self) -> None:
+        if _is_watcher(signal.getsignal(signal.SIGTERM)):
+            self.mask = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+
+    def unblock(self) -> None:
+        if self.mask is not None:
+            signal.pthread_sigmask(signal.SIG_SETMASK, self.mask)
+            self.mask = None
+
+    def reset_child(self) -> None:
+        handler: Any = signal.getsignal(signal.SIGTERM)
+        while _is_watcher(handler):
+            handler = handler.__self__._previous_handlers.get(signal.SIGTERM, signal.SIG_DFL)
+        if self.mask is not None:
+            signal.signal(signal.SIGTERM, handler)
+        self.unblock()
+
+
+_forks = _Forks()
+os.register_at_fork(
+    before=_forks.block, after_in_parent=_forks.unblock, after_in_child=_forks.reset_child
+)
+
+
 def exit_after_save(step: int, reason: Reason, rank: int) -> NoReturn:
     """Exit after the final save. Every rank must call it after the same step.
 

@@ -2,7 +2,7 @@
 
 import logging
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import keras
@@ -15,10 +15,20 @@ from hpc_dl.core.keras_api import keras_of
 from hpc_dl.errors import MismatchError, ReplicaDivergenceError
 from hpc_dl.keras import backend
 from hpc_dl.keras.backend import to_numpy
+from hpc_dl.keras.callbacks.batches import digest_as_number, observe_next_batch
 from hpc_dl.keras.callbacks.patches import calling_callback_list
 from hpc_dl.keras.collectives import broadcast_variables
 from hpc_dl.keras.keras2 import Callback
-from hpc_dl.keras.omissions import Seeds, read_seeds, warn_of_common_seeds, warn_of_masked_loss
+from hpc_dl.keras.omissions import (
+    Seeds,
+    hash_path,
+    read_seeds,
+    warn_of_common_batches,
+    warn_of_common_files,
+    warn_of_common_seeds,
+    warn_of_masked_loss,
+    written_files,
+)
 from hpc_dl.keras.optimizer import OptimizerWrapper, distribute_outermost, distributions_of
 from hpc_dl.keras.sync_batch_norm import synchronize_over
 from hpc_dl.sync.replica_guard import check_replicas
@@ -96,7 +106,8 @@ def add_coordinator(model: Any, of_all_ranks: bool = False) -> "FitCoordinator |
     process_sets = [d.process_set for d in distributions_of(model)]
     known = [callback for callback in callbacks.callbacks if isinstance(callback, FitCoordinator)]
     if is_initialized() and (process_sets or of_all_ranks) and not known:
-        known.append(FitCoordinator(*process_sets[:1] or [global_process_set]))
+        process_set = process_sets[0] if process_sets else global_process_set
+        known.append(FitCoordinator(process_set, written_files(callbacks.callbacks, model)))
         callbacks.callbacks += known
     return known[0] if known else None
 
@@ -109,10 +120,15 @@ class FitCoordinator(Callback):
 
     Args:
         process_set: The ranks that train this model.
+        files: The result of `written_files` for the other callbacks.
     """
 
-    def __init__(self, process_set: ProcessSet):
+    def __init__(self, process_set: ProcessSet, files: Mapping[str, str]):
         super().__init__()
+        self._files = files
+        self._compares_batches = False
+        """Whether the ranks have yet to compare their first batches."""
+        self._first_batch: int | None = None
         self._process_set = process_set
         self._group: Group | None = None
         self._distributions: list[OptimizerWrapper] = []
@@ -150,7 +166,13 @@ class FitCoordinator(Callback):
             self._generation = self._group.generation
             # In Keras 3.3, the attribute is missing if a script makes its own CallbackList.
             steps = (getattr(self, "params", None) or {}).get("steps") or 0
-            self._compare_batches(self._exchange("begin of training", steps)[:, 0], "each epoch")
+            paths = map(hash_path, self._files.values())
+            table = self._exchange("begin of training", steps, *paths)
+            self._compare_batches(table[:, 0], "each epoch")
+            warn_of_common_files(self._files, table[:, 1:], self._process_set)
+            # New ranks of an elastic job arrive at any time.
+            self._compares_batches = bool(self._distributions) and not self._group.is_elastic
+            self._first_batch = None
             if self._distributions and backend.NAME != "jax":
                 self._initial_seeds = read_seeds(self.model)
 
@@ -173,6 +195,15 @@ class FitCoordinator(Callback):
                     "former"
                 )
                 rate.assign(values[0])
+
+    def on_train_batch_begin(self, batch: int, logs: dict[str, Any] | None = None) -> None:
+        """Note the digest of the first batch."""
+        if self._compares_batches and self._first_batch is None:
+            self._first_batch = 0
+            observe_next_batch(self._model, self._note_first_batch)
+
+    def _note_first_batch(self, batch: Any) -> None:
+        self._first_batch = digest_as_number(batch)
 
     def on_train_batch_end(self, batch: int, logs: dict[str, Any] | None = None) -> None:
         """Periodically check whether any rank wants to stop within the epoch.
@@ -268,7 +299,11 @@ class FitCoordinator(Callback):
         self._check_seconds = self._checked_at - start
 
     def _warn_of_omissions(self) -> None:
-        """Check the loss and the seeds once, when the ranks first meet after a step."""
+        """Check the batches, the loss and the seeds once, when the ranks meet after a step."""
+        if self._compares_batches:
+            self._compares_batches = False
+            digests = self._exchange("first batch", self._first_batch or 0)[:, 0]
+            warn_of_common_batches(digests)
         seeds, self._initial_seeds = self._initial_seeds, None
         if seeds is None or self._group is None:
             return

@@ -11,19 +11,19 @@ import itertools
 import logging
 import time
 import warnings
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing
 from typing import Any
 
-import keras
 import numpy as np
-import xxhash
 
 from hpc_dl.checkpoint.parts import generators
 from hpc_dl.checkpoint.rehearsal import current_rehearsal
 from hpc_dl.core.framework_versions import is_older, require_version
-from hpc_dl.core.keras_api import is_keras2, steps_per_execution
+from hpc_dl.core.keras_api import is_keras2
 from hpc_dl.keras import backend
+from hpc_dl.keras.callbacks.batches import digest_of, observe_next_batch, take_batches
+from hpc_dl.keras.fitting.shares import Share
 from hpc_dl.world import is_initialized, rank
 
 log = logging.getLogger("hpc_dl")
@@ -44,9 +44,14 @@ class DataPosition:
     Args:
         source: Keras 3's ``EpochIterator``, or Keras 2's ``DataHandler``.
         reads_streams: Whether to read the earlier epochs of a stream again.
+        share: The data, if ``hvd.fit`` has divided it. It needs only to be told the epoch.
     """
 
-    def __init__(self, model: Any, source: Any, reads_streams: bool):
+    def __init__(self, model: Any, source: Any, reads_streams: bool, share: Share | None = None):
+        self._share = share
+        self._before_hooks: dict[int, dict[str, Any]] = {}
+        """For each call of a dataset's hook that has drawn random numbers, the earlier states."""
+        self._hook_calls = 0
         self._model, self._source, self._reads_streams = model, source, reads_streams
         self._digests: dict[int, str | None] = {}
         """The digests of the first batches of the first and the latest epoch, by epoch."""
@@ -76,10 +81,20 @@ class DataPosition:
             self.is_stream = source.steps_per_epoch not in (None, source.data_adapter.num_batches)
             # Keras has looked at the data, and its workers have read a varying number of batches.
             self._discard_prefetched()
+        adapter = source._adapter if is_keras2(model) else source.data_adapter
+        is_sequence = hasattr(adapter, "py_dataset") or hasattr(adapter, "_keras_sequence")
+        if is_sequence and share is None and not self.is_stream:
+            for name in ("on_epoch_begin", "on_epoch_end"):
+                if hook := getattr(adapter, name, None):
+                    setattr(adapter, name, functools.partial(self._call_hook, hook))
 
     def state(self) -> dict[str, Any]:
         """Return this rank's record."""
-        return {"digests": list(self._digests.items()), "generators": self._generators}
+        return {
+            "digests": list(self._digests.items()),
+            "generators": self._generators,
+            "hooks": list(self._before_hooks.items()),
+        }
 
     def load(self, state: dict[str, Any] | None) -> None:
         """Load a record. Without one, the data has been resharded."""
@@ -87,6 +102,7 @@ class DataPosition:
             self.is_exact = False
         else:
             self._digests, self._generators = dict(state["digests"]), state["generators"]
+            self._before_hooks = dict(state.get("hooks", ()))  # It is new in 0.6.
 
     # --- recording --------------------------------------------------------------------
 
@@ -99,50 +115,30 @@ class DataPosition:
         rehearsal = current_rehearsal()
         if not is_first and rehearsal is None:
             return
-        model = self._model
-        train = model.train_function
 
-        def record_and_train(*arguments: Any) -> Any:
-            model.train_function = train
-            batch, data = self._peek(arguments[-1])  # On JAX, the state comes first.
-            digest = None if batch is None else _digest(batch)
+        def record(batch: Any) -> None:
+            digest = None if batch is None else digest_of(batch)
             if is_first:
                 first = dict(itertools.islice(self._digests.items(), 1))
                 self._digests = {**first, epoch: digest}
             if rehearsal is not None and digest is not None:
                 rehearsal.batch(digest)
-            return train(*arguments[:-1], data)
 
-        model.train_function = record_and_train
+        observe_next_batch(self._model, record)
 
-    def _peek(self, data: Any) -> tuple[Any, Any]:
-        """Return the next batch, and an argument for the training function that still has it."""
-        if backend.NAME == "torch":
-            return data[0], data
-        if backend.NAME == "jax":
-            # Training ends an exhausted iterator, because the ranks must agree on that.
-            first = list(itertools.islice(data, 1))
-            return first[0] if first else None, itertools.chain(first, data)
-        import tensorflow as tf
+    def _call_hook(self, hook: Callable[[], None]) -> None:
+        """Call a dataset's hook, which may shuffle, with the RNG states that it first had.
 
-        if not isinstance(data, tf.data.Iterator):  # That of a distribution strategy.
-            return None, data
-        batches, variants = self._take(data), tf.data.experimental
-        # With the original element spec, the training function is not traced again.
-        datasets = [
-            variants.from_variant(
-                variants.to_variant(tf.data.Dataset.from_tensors(batch)), data.element_spec
-            )
-            for batch in batches
-        ]
-        return batches[0], iter(functools.reduce(tf.data.Dataset.concatenate, datasets))
-
-    def _take(self, iterator: Iterator[Any]) -> list[Any]:
-        """Read the batches of one execution; like Keras, raise ``StopIteration`` at the end."""
-        if backend.NAME == "jax":  # Its iterator stacks them.
-            return [next(iterator)]
-        more = steps_per_execution(self._model) - 1
-        return [next(iterator), *itertools.islice(iterator, more)]
+        A replay does not read the batches between two calls, which draw from the same RNGs.
+        """
+        number = self._hook_calls
+        self._hook_calls += 1
+        if number in self._before_hooks:
+            generators().load_rank_states([self._before_hooks[number]], 0, 1)
+        before = _data_generators()
+        hook()
+        if drawn := _changed(before, _data_generators()):
+            self._before_hooks[number] = {name: before[name] for name in drawn}
 
     # --- replaying --------------------------------------------------------------------
 
@@ -181,7 +177,7 @@ class DataPosition:
                 if batch >= length:
                     raise StopIteration
                 if self._reads(epoch, batch):
-                    self._check(epoch, batch, self._take(iterator)[0])
+                    self._check(epoch, batch, take_batches(self._model, iterator)[0])
                 if backend.NAME == "torch" and 0 < (source._num_batches or 0) < source._steps_seen:
                     with source.catch_stop_iteration():  # As for a short last execution.
                         raise StopIteration
@@ -224,7 +220,7 @@ class DataPosition:
 
     def skip(self, epoch: int, batch: int, data: Any) -> None:
         """Consume the argument of the training function, without training."""
-        batches = data if backend.NAME == "torch" else self._take(data)
+        batches = data if backend.NAME == "torch" else take_batches(self._model, data)
         self._check(epoch, batch, batches[0])
         self.last_batch = batches[-1]
 
@@ -233,14 +229,16 @@ class DataPosition:
         if backend.NAME == "tensorflow" and self._before_reading is not None:
             # tf.data reads ahead on a thread, so the saved state of an RNG from which it draws is
             # ahead of the position. The replay has left that RNG where the thread needs it.
-            before, now = self._before_reading, _data_generators()
-            drawn = [name for name in before if _digest(before[name]) != _digest(now[name])]
+            before = self._before_reading
+            drawn = _changed(before, _data_generators())
             if self.is_stream and 0 < self._reads_done <= _PEEKED:  # They were drawn before.
                 drawn = list(before)
             states = {name: state for name, state in states.items() if name not in drawn}
         generators().load_rank_states([states], 0, 1)
 
     def _begin_epoch(self, epoch: int) -> None:
+        if self._share is not None:
+            self._share.epoch = epoch
         is_reading_ahead = self.is_stream and backend.NAME == "tensorflow"
         if epoch == max(self._digests, default=None) and not is_reading_ahead:
             generators().load_rank_states([self._generators], 0, 1)
@@ -259,8 +257,9 @@ class DataPosition:
 
     def _check(self, epoch: int, batch: int, values: Any) -> None:
         self._reads_done += 1
-        if batch == 0 and epoch in self._digests:
-            self.is_exact &= _digest(values) == self._digests[epoch]
+        # The batches of a tf.distribute strategy have no digest.
+        if batch == 0 and self._digests.get(epoch) is not None:
+            self.is_exact &= digest_of(values) == self._digests[epoch]
 
 
 def _data_generators() -> dict[str, Any]:
@@ -268,21 +267,6 @@ def _data_generators() -> dict[str, Any]:
     return {name: states[name] for name in _DATA_GENERATORS if name in states}
 
 
-def _digest(values: Any) -> str:
-    """Return a hash of a nested structure of tensors and plain values."""
-    if backend.NAME == "tensorflow":
-        import tensorflow as tf
-
-        leaves = tf.nest.flatten(values, expand_composites=True)
-    else:
-        # On JAX, the last batches of an epoch may come in a kind of list that counts as a leaf.
-        values = list(values) if isinstance(values, list) else values
-        leaves = [
-            backend.dense(x) if hasattr(x, "is_sparse") else x for x in keras.tree.flatten(values)
-        ]
-    digest = xxhash.xxh3_64()
-    for leaf in leaves:
-        array = np.asarray(backend.to_numpy(leaf) if keras.ops.is_tensor(leaf) else leaf)
-        digest.update(ascii(array.tolist()).encode() if array.dtype.hasobject else array.tobytes())
-    result: str = digest.hexdigest()
-    return result
+def _changed(before: dict[str, Any], after: dict[str, Any]) -> list[str]:
+    """Return the names of the RNGs that have drawn numbers."""
+    return [name for name in before if digest_of(before[name]) != digest_of(after[name])]

@@ -47,11 +47,14 @@ from hpc_dl.errors import CheckpointError, OptionError
 from hpc_dl.keras.backend import NAME, to_numpy
 from hpc_dl.keras.callbacks import identity
 from hpc_dl.keras.callbacks.broadcast import BroadcastGlobalVariablesCallback, is_built
+from hpc_dl.keras.callbacks.csv_logs import append_to_logs, cut_logs, log_lengths
 from hpc_dl.keras.callbacks.divergence import BatchLosses, result_without_training, skip_next_batch
 from hpc_dl.keras.callbacks.metrics import model_metrics
 from hpc_dl.keras.callbacks.replay import DataPosition
-from hpc_dl.keras.callbacks.state import CallbackStates, States, with_nested
+from hpc_dl.keras.callbacks.state import CallbackStates, States
+from hpc_dl.keras.fitting.shares import share_of
 from hpc_dl.keras.optimizer import OptimizerWrapper, is_distributed
+from hpc_dl.keras.patches import is_shuffled_by_rank, keep_common_order
 from hpc_dl.world import current, global_process_set, is_initialized, rank, size
 from hpc_dl.world.collectives import allreduce_now
 
@@ -118,7 +121,9 @@ class ResumableFit:
         self._start = partial(FitPosition, number, step, arguments.get("initial_epoch", 0), step)
         self._position = self._start()
         self._folder = identity.fit_folder(Path(directory), number)
-        self._arrays = identity.array_digest(arguments)
+        self._share = share_of(arguments.get("x"))
+        samples = None if self._share is None else self._share.samples
+        self._arrays = identity.array_digest(arguments if samples is None else samples.arguments)
         self._settings: identity.Settings = {}
         self._initial_weights = ""
         if (abandoned := _abandoned.pop(self._key, None)) is not None and not abandoned.stopping:
@@ -175,7 +180,8 @@ class ResumableFit:
     def attach(self, callbacks: Any, source: Any) -> None:
         """Wrap the hooks of a ``CallbackList``, whose ``fit`` takes its batches from ``source``."""
         self._callbacks, self._position = callbacks, self._start()
-        self._data = DataPosition(self._model, source, self._replay)
+        self._source = source
+        self._data = DataPosition(self._model, source, self._replay, self._share)
         self._losses = BatchLosses()
         self._loss: SupportsFloat | None = None
         self._saved: dict[str, Any] = {}
@@ -215,6 +221,8 @@ class ResumableFit:
             "size": _size(),
             "backend": NAME,
             "frozen": _frozen_layers(self._model),
+            "is_shuffled_by_rank": is_shuffled_by_rank(self._source),
+            "log_lengths": log_lengths(self._callbacks.callbacks, self._model),
         }
 
     def rank_state(self) -> dict[str, Any]:
@@ -226,6 +234,8 @@ class ResumableFit:
             "arrays": self._arrays,
             "initial_weights": self._initial_weights,
             "logs": logs,
+            # Each rank may have a log of its own. After a resize, only those of rank 0 are known.
+            "log_lengths": log_lengths(self._callbacks.callbacks, self._model),
             "metrics": list(map(to_numpy, metrics)),
         }
 
@@ -390,6 +400,10 @@ class ResumableFit:
         self._saved = {"callbacks": {}, "metrics": []} | shared | own
         self._position = position = self._restored_position(step)
         skip_broadcasts(self._callbacks.callbacks)
+        if not shared.get("is_shuffled_by_rank"):
+            keep_common_order(self._source)
+        if not position.is_stopped and position.epoch < shared.get("epochs", 0):
+            cut_logs(self._callbacks.callbacks, model, self._saved.get("log_lengths", ()))
         loggers = append_to_logs(self._callbacks.callbacks, model)
         with _preserved(model):
             _assign(initial)
@@ -497,16 +511,23 @@ class ResumableFit:
     def _end_replay(self, is_training: bool) -> None:
         self._data.restore_generators(self._generators)
         is_exact = self._check_identity(is_training)
+        is_resized = self._saved.get("size", _size()) != _size()
         self._data.last_batch, self._saved = None, {}
         if is_training:
             self._record(is_finished=False)
-        if is_training and not is_exact:
+        if is_training and is_resized and self._share is not None:
+            if not self._has_same_steps and _is_first_rank():
+                log.info(
+                    "the global batch has changed with the number of ranks; the epoch continues "
+                    "at the same fraction of its data"
+                )
+        elif is_training and not is_exact:
             _warn(
                 "the order of the batches is not reproducible, so this run will differ from an "
                 "uninterrupted one"
                 + (", and its stream of batches starts over" if self._data.is_stream else "")
                 + ". An exact resume needs seeded data, only stateless random operations in "
-                "Dataset.map, the same number of ranks and "
+                "Dataset.map, no thread workers, the same number of ranks and "
                 f"replay_batches=True. If another fit() has saved the checkpoint, {_OWN_DIRECTORY}"
             )
 
@@ -594,15 +615,6 @@ def skip_broadcasts(callbacks: list[Any]) -> None:
     for callback in callbacks:
         if isinstance(callback, BroadcastGlobalVariablesCallback):
             callback.broadcast_done = True
-
-
-def append_to_logs(callbacks: list[Any], model: Any) -> list[Any]:
-    """Make each ``CSVLogger`` keep the earlier epochs, and return those that were changed."""
-    kind = keras_of(model).callbacks.CSVLogger
-    loggers = [x for x in with_nested(callbacks) if isinstance(x, kind) and not x.append]
-    for logger in loggers:
-        logger.append = True
-    return loggers
 
 
 @contextmanager

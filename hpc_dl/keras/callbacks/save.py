@@ -16,15 +16,11 @@ from hpc_dl.core.keras_api import default_keras, is_keras2, keras_of, learning_r
 from hpc_dl.errors import OptionError, UnsupportedError
 from hpc_dl.keras.backend import NAME, to_numpy
 from hpc_dl.keras.callbacks.coordination import add_coordinator, prepare_model
+from hpc_dl.keras.callbacks.csv_logs import append_to_logs, cut_logs, log_lengths
 from hpc_dl.keras.callbacks.divergence import BatchLosses, skip_next_batch
 from hpc_dl.keras.callbacks.metrics import MetricStates
 from hpc_dl.keras.callbacks.patches import calling_callback_list, take_data_source
-from hpc_dl.keras.callbacks.resume import (
-    ResumableFit,
-    append_to_logs,
-    finish_calls,
-    skip_broadcasts,
-)
+from hpc_dl.keras.callbacks.resume import ResumableFit, finish_calls, skip_broadcasts
 from hpc_dl.keras.callbacks.schedule import LearningRateScheduleCallback
 from hpc_dl.keras.callbacks.state import CallbackStates
 from hpc_dl.keras.keras2 import Callback
@@ -239,6 +235,8 @@ class _StepReporter(Callback):
         saved = progress.state or {}
         self._saved = saved if progress.is_restored or saved.get("is_partial") else {}
         self._loggers = append_to_logs(self._others, model) if self._saved else []
+        if progress.is_restored and not saved.get("has_ended"):
+            cut_logs(self._others, model, saved.get("log_lengths", ()))
         if progress.is_restored and self._done:
             skip_broadcasts(self._others)
         if self._saved.get("has_ended"):  # The callbacks reset what they reset for any new fit.
@@ -248,8 +246,12 @@ class _StepReporter(Callback):
     def state(self) -> dict[str, Any]:
         """Return the position and the state of the callbacks."""
         finish_calls(self._list)
-        states = self._states
-        return {"batches": self._position, "callbacks": states.read(), "setup": states.setup()}
+        return {
+            "batches": self._position,
+            "callbacks": self._states.read(),
+            "setup": self._states.setup(),
+            "log_lengths": log_lengths(self._others, self._model),
+        }
 
     def rank_state(self) -> None:
         """Return None: the script positions the data."""

@@ -2,5 +2,6 @@
 
 from hpc_dl.keras import *  # noqa: F403
 from hpc_dl.keras import __getattr__ as __getattr__
+from hpc_dl.keras import fit as fit
 
 del globals()["SyncBatchNormalization"]  # `__getattr__` chooses its Keras on each use.

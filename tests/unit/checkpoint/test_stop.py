@@ -240,6 +240,17 @@ def test_python_ends_without_a_traceback() -> None:
     assert (done.stdout, done.stderr) == ("", expected)
 
 
+@pytest.mark.filterwarnings("ignore:.*fork")
+def test_a_worker_that_is_terminated_at_once_ends() -> None:
+    with StopWatcher():
+        for _ in range(20):
+            if not (child := os.fork()):
+                time.sleep(5)
+                os._exit(0)
+            os.kill(child, signal.SIGTERM)
+            assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == -signal.SIGTERM
+
+
 def test_signals_in_forked_workers() -> None:
     """SIGTERM ends them, and only them; Ctrl-C at a terminal leaves them to their parent."""
     done = run(
