@@ -75,6 +75,7 @@ nav:
       - reference/snapshot.md
       - reference/resuming.md
       - reference/data-loader.md
+      - reference/keras-fit.md
       - reference/data-sources.md
       - reference/parallelism.md
       - reference/compression.md

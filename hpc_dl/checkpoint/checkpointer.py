@@ -191,6 +191,7 @@ class Checkpointer:
             session, self._shutdown, tracked, monitor, rollbacks, unsaved
         )
         self._omissions = OmissionChecks(tracked, group, folder.settings, self._accumulation)
+        session.review = self._omissions.review_save
         self._never_saves = every_steps == sys.maxsize  # It only passes the state to new ranks.
         self._loader = StateLoader(session, tracked, monitor, self._on_divergence, self._omissions)
         self._completed = 0
@@ -490,9 +491,9 @@ class Checkpointer:
                 self._exchange.postpone(step, requests_save=True)
                 return
         self._exchange.end_waiting()
-        self._omissions.before_save()
-        self._completed = step
         session = self._session
+        self._omissions.before_save(step, session.directory.root)
+        self._completed = step
         session.directory.check_writable()
         session.deferred, session.last_step = None, step
         saves_are_steps = self._rehearsal is not None and not self._rehearsal.has_steps

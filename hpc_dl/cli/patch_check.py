@@ -14,6 +14,7 @@ MODULES = (
     *("torch.patches", "torch.sync.patches", "torch.parallel.patches", "torch.pipelining.patches"),
     *("launch.rank.attachment", "launch.rank.lightning_guard", "torch.lightning.patches"),
     *("tensorflow.patches", "keras.patches", "keras.callbacks.patches", "keras.jax.patches"),
+    "checkpoint.rehearsal.patches",
 )
 #: For each adapter, the libraries of which it needs one.
 _FRAMEWORKS = {

@@ -11,7 +11,9 @@ from pathlib import Path
 
 import click
 
+from hpc_dl.checkpoint.rehearsal import checks
 from hpc_dl.checkpoint.rehearsal.advice import AFTER_ERROR
+from hpc_dl.checkpoint.rehearsal.checks import Check
 from hpc_dl.checkpoint.rehearsal.records import (
     PLAN,
     RUN,
@@ -39,6 +41,7 @@ from hpc_dl.launch.driver.job_result import TIMED_OUT
 from hpc_dl.launch.driver.request import Request, launch_with_restarts
 
 _STEPS, _SECONDS = 200, 60.0
+_ENDED = "the rehearsal has ended early"
 _HEADLINES = {
     EXACT: "the resume is exact",
     NOT_EXACT: "the resume is NOT exact",
@@ -70,6 +73,7 @@ _HEADLINES = {
     metavar="S",
     help="Give up if one start takes more than S seconds.",
 )
+@click.option("--strict", is_flag=True, help="Also exit with code 1 if there is a warning.")
 @click.option("-m", "--module", is_flag=True, help="Run SCRIPT as a module, like python -m.")
 @as_horovod_option
 @click.argument("script")
@@ -82,18 +86,26 @@ def command(
     as_horovod: bool,
     script: str,
     arguments: tuple[str, ...],
+    strict: bool = False,
 ) -> None:
-    """Test that a script resumes exactly from its checkpoints.
+    """Test that a script resumes exactly, and check its data, metrics and files.
 
     The script trains briefly and saves on the way. It is then started again from the middle and
     from the first step of each stage; stages after the second count as one. The tracked state and
     the batches are compared after every step. The script needs a Checkpointer, or the
     CheckpointCallback for Keras, Lightning or Transformers.
 
+    Five checks follow, each passed, failed or not tested: that all ranks have the same dataset,
+    that a sharded evaluation is combined, that each file has one writer, that no variable such as a
+    best score starts over at a resume, and that a finished run stays finished. For the last one, a
+    script that has ended is started once more.
+
     Checkpoints go to a temporary directory, and yours are not read. The script's own output is
     written as usual, in every start.
 
     The exit code is 0 if the resume is exact, 1 if it is not, and 2 if the test could not tell.
+    With --strict, a failed check or another warning turns 0 into 1; a check that was not tested
+    does not.
 
     A first difference counts as rounding, with exit code 2, if it is below 1e-4 of the values and
     1% of their change in that step. Sizes are estimated from random projections.
@@ -119,6 +131,7 @@ def command(
     """
     plan = Plan(steps or _STEPS, _save_points(steps or _STEPS), None if steps else _SECONDS)
     environment = {TRACKERS: ""} | ({AS_HOROVOD: "1"} if as_horovod else {})
+    rehearsal = _Rehearsal()
     try:
         request = Request(
             script=script,
@@ -129,12 +142,11 @@ def command(
             environment=environment,
         )
         with tempfile.TemporaryDirectory(prefix="hpc-dl-rehearsal-") as folder:
-            verdict = _rehearse(request, plan, Path(folder).resolve())
+            verdict = rehearsal.run(request, plan, Path(folder).resolve())
     except (HpcDlError, OSError) as error:
         verdict = Verdict(UNDECIDED, [str(error)])
-    click.secho(f"hpc-dl rehearse: {_HEADLINES[verdict.code]}", bold=True)
-    click.echo("\n".join(verdict.lines))
-    sys.exit(verdict.code)
+    rehearsal.show(verdict)
+    sys.exit(verdict.code or int(strict and bool(rehearsal.findings())))
 
 
 def _save_points(steps: int) -> list[int]:
@@ -154,59 +166,127 @@ def _save_points(steps: int) -> list[int]:
     return points
 
 
-def _rehearse(request: Request, plan: Plan, root: Path) -> Verdict:
-    _announce(
-        "first start. Checkpoints go to a temporary directory, but the script's own output is "
-        "written as usual"
+class _Rehearsal:
+    """The starts of one rehearsal, and what they have shown so far."""
+
+    def __init__(self) -> None:
+        titles = [
+            checks.DATASET,
+            checks.EVALUATION,
+            checks.FILES,
+            checks.VARIABLES,
+            checks.FINISHED,
+        ]
+        self.checks = {title: Check(title, obstacle=_ENDED) for title in titles}
+        self.warnings: list[str] = []
+        """The findings that belong to no check."""
+        self.has_started = False
+
+    def run(self, request: Request, plan: Plan, root: Path) -> Verdict:
+        """Start the script, start it again if it has finished, and resume it.
+
+        Raises:
+            LaunchError: A start has failed, or there is nothing to resume from.
+        """
+        first = self._start_first(request, plan, root)
+        total = len(first[0].steps)
+        copies = saved_runs(root / "first")
+        if not total:
+            raise LaunchError(
+                "The script never saves. It needs a CheckpointCallback, or a Checkpointer whose "
+                "step() it calls after each training step."
+            )
+        if not (usable := sorted(count for count in copies if count < total)):
+            raise LaunchError(
+                f"The script ends too soon: it reported {plural(total, 'step')}, and none after a "
+                "save. Let it train for longer, and call checkpoint.step() after each step."
+            )
+        self._add(checks.check_unfinished(first) or _start_finished_run(request, root))
+        resumes: dict[int, Record] = {}
+
+        def resume(saved: int) -> list[Record]:
+            _announce(f"resuming from {step_name(first[0].steps[saved - 1])}")
+            # One more step shows whether the resumed script ends where the first one did.
+            rest = Plan(total - saved + (0 if first[0].was_stopped else 1), [])
+            shutil.rmtree(root / RUN)
+            copy_run(copies[saved], root / RUN)
+            records, failure = _start(request, rest, Path(tempfile.mkdtemp(dir=root)))
+            resumes[saved] = records[0]
+            self._add(checks.check_variables(first[0], resumes))
+            if failure:
+                is_own_loop = first[0].steps[saved].loop == Loop.TORCH
+                advice = f"\n{AFTER_ERROR}" if is_own_loop and failure.startswith("failed") else ""
+                raise LaunchError(f"The resumed script {failure}{advice}")
+            return records
+
+        return judge(first, usable, resume)
+
+    def _start_first(self, request: Request, plan: Plan, root: Path) -> list[Record]:
+        _announce(
+            "first start. Checkpoints go to a temporary directory, but the script's own output is "
+            "written as usual"
+        )
+        (root / RUN).mkdir()
+        (root / "first").mkdir()
+        first, failure = _start(request, plan, root / "first")
+        self.has_started = any(x.steps or x.datasets or x.files for x in first)
+        self.warnings = other_omissions(first)
+        self._add(checks.check_datasets(first))
+        for check in (checks.check_evaluations(first), checks.check_files(first, root / RUN)):
+            if check.findings or not failure:  # The rest of the script might have failed them.
+                self._add(check)
+        if failure:
+            raise LaunchError(f"The script {failure}")
+        return first
+
+    def _add(self, check: Check) -> None:
+        self.checks[check.title] = check
+
+    def findings(self) -> list[str]:
+        """Return the findings of the checks, and the other warnings."""
+        return [text for check in self.checks.values() for text in check.findings] + self.warnings
+
+    def show(self, verdict: Verdict) -> None:
+        """Print the headline, the paragraphs about the resume, the checks and their findings."""
+        headline = _HEADLINES[verdict.code]
+        if failed := sum(bool(check.findings) for check in self.checks.values()):
+            word = "and" if verdict.code == NOT_EXACT else "but"
+            headline += f", {word} {plural(failed, 'check')} failed"
+        click.secho(f"hpc-dl rehearse: {headline}", bold=True)
+        click.echo("\n".join(verdict.lines))
+        if self.has_started:
+            click.echo("\n".join(["", *(check.describe() for check in self.checks.values())]))
+        for text in self.findings():
+            click.echo(f"\nWarning: {text}")
+
+
+def _start_finished_run(request: Request, root: Path) -> Check:
+    _announce("starting the finished run once more")
+    records, failure = _start(request, Plan(1, []), Path(tempfile.mkdtemp(dir=root)))
+    return checks.check_finished(
+        records[0], failure and f"started again, the finished run {failure}"
     )
-    (root / RUN).mkdir()
-    (root / "first").mkdir()
-    first = _start(request, plan, root / "first", "The script")
-    total, copies = len(first[0].steps), saved_runs(root / "first")
-    if not total:
-        raise LaunchError(
-            "The script never saves. It needs a CheckpointCallback, or a Checkpointer whose step() "
-            "it calls after each training step."
-        )
-    if not (usable := sorted(count for count in copies if count < total)):
-        raise LaunchError(
-            f"The script ends too soon: it reported {plural(total, 'step')}, and none after a "
-            "save. Let it train for longer, and call checkpoint.step() after each step."
-        )
-
-    def resume(saved: int) -> list[Record]:
-        _announce(f"resuming from {step_name(first[0].steps[saved - 1])}")
-        # One more step shows whether the resumed script ends where the first one did.
-        rest = Plan(total - saved + (0 if first[0].was_stopped else 1), [])
-        shutil.rmtree(root / RUN)
-        copy_run(copies[saved], root / RUN)
-        advice = AFTER_ERROR if first[0].steps[saved].loop == Loop.TORCH else ""
-        return _start(request, rest, Path(tempfile.mkdtemp(dir=root)), "The resumed script", advice)
-
-    code, lines = judge(first, usable, resume)
-    return Verdict(code, lines + [f"Warning: {text}" for text in other_omissions(first)])
 
 
-def _start(
-    request: Request, plan: Plan, folder: Path, subject: str, advice: str = ""
-) -> list[Record]:
-    """Run the script once, and return the records of its ranks. ``advice`` follows an error."""
+def _start(request: Request, plan: Plan, folder: Path) -> tuple[list[Record], str]:
+    """Run the script once, and return the records of its ranks, and how it has failed or ""."""
     (folder / PLAN).write_text(json.dumps(plan))
     variables = {**request.environment, REHEARSAL: str(folder), RUN_DIR: str(folder.parent / RUN)}
     request = replace(request, environment=variables)
     result = launch_with_restarts(request, 0, sys.stdout.buffer, sys.stderr.buffer)
     records = [read_record(folder, rank) for rank in range(request.ranks)]
     steps = plural(len(records[0].steps), "step")
+    failure = ""
     if result.code == TIMED_OUT:
-        raise LaunchError(
-            f"{subject} reported {steps} in {request.timeout:g} s. If it calls checkpoint.step() "
-            "or has a CheckpointCallback, raise --timeout or lower --steps."
+        failure = (
+            f"reported {steps} in {request.timeout:g} s. If it calls checkpoint.step() or has a "
+            "CheckpointCallback, raise --timeout or lower --steps."
         )
-    if result.code and not (result.code == os.EX_TEMPFAIL and records[0].was_stopped):
-        raise LaunchError(f"{subject} failed after {steps}: {result.message}\n{advice}".rstrip())
-    if len({len(record.steps) for record in records}) > 1:
-        raise LaunchError(f"{subject} must report the same steps on every rank, but did not.")
-    return records
+    elif result.code and not (result.code == os.EX_TEMPFAIL and records[0].was_stopped):
+        failure = f"failed after {steps}: {result.message}".rstrip()
+    elif len({len(record.steps) for record in records}) > 1:
+        failure = "must report the same steps on every rank, but did not."
+    return records, failure
 
 
 def _announce(text: str) -> None:

@@ -140,6 +140,8 @@ class Observations:
         """Weak references to the torch optimizers that have taken a step, by ID."""
         self.on_batch: Callable[[Any, object], None] | None = None
         """Is shown the iterator and the batch when the training thread reads a ``DataLoader``."""
+        self.on_last_batch: Callable[[Any], None] | None = None
+        """Is shown the iterator when it turns out to have no further batch."""
         self.ddp: Callable[[], Any] | None = None
         """A weak reference to the last ``DistributedDataParallel`` model."""
         self._exposed = deque[float](maxlen=3)
@@ -489,6 +491,10 @@ def _hook_loaders(module: Any) -> None:
         begin = time.perf_counter()
         try:
             yield
+        except StopIteration:
+            if observed.on_last_batch is not None:
+                observed.on_last_batch(iterator)
+            raise
         finally:
             if on_training_thread():
                 clock.end_loading(before, begin)

@@ -35,6 +35,7 @@ from hpc_dl.core.launcher_env import (
     ELASTIC,
     EXPECTED_SIZE,
     OUTCOME_FILE,
+    REHEARSAL,
     ROSTER,
     SUPERVISOR,
     WORKER_PROCESS,
@@ -208,6 +209,10 @@ def _prepare(place: RankPlacement, expected: int, is_shell: bool = False) -> Non
         from hpc_dl.health import sweep_guard
 
         sweep_guard.install()
+    if REHEARSAL in os.environ and (place.size or 1) > 1:
+        from hpc_dl.checkpoint.rehearsal.observer import observe_first_start
+
+        observe_first_start(os.environ[REHEARSAL], place.rank)
     instrumentation.prevent_ddp_deadlock()
     leave_exit_to_runner()
 

@@ -11,6 +11,8 @@ from hpc_dl.health.probe import user_line
 from hpc_dl.world.calls import CallSignature, allgather_text, parse_call
 
 _MAX_LISTED_RANKS = 8
+#: The kinds of the calls that reduce the gradients of a step.
+_STEP = ("plan", "reduce")
 
 
 def explain(
@@ -107,6 +109,11 @@ def explain(
         remedy = (
             ". If several optimizers have a strategy, all ranks must take the same number of "
             "steps, because finish() of one optimizer cannot serve the rounds of another"
+        )
+    elif "checkpoint" in (one.what, two.what) or (one.what in _STEP) != (two.what in _STEP):
+        remedy = (
+            ". Usually a rank has left a loop early, as when it stops on its own validation loss. "
+            "Base such decisions on the average, allreduce(value)"
         )
     elif missing:
         remedy = (

@@ -118,7 +118,10 @@ def test_several_outputs_with_a_loss_for_each_pixel():
     def make():
         keras.utils.set_random_seed(0)
         images = keras.Input((2, 3, 2))
-        outputs = [keras.layers.Dense(2, "softmax")(images), keras.layers.Dense(1)(images)]
+        outputs = [
+            keras.layers.Dense(2, "softmax", name="a")(images),
+            keras.layers.Dense(1, name="b")(images),
+        ]
         model = keras.Model(images, outputs)
         model.compile("sgd", ["categorical_crossentropy", "mse"], jit_compile=False)
         return model

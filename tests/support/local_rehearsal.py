@@ -21,6 +21,7 @@ from hpc_dl.world import shutdown
 def _start_here(request, *_):
     omissions.reported.clear()
     stages.completed.clear()
+    stages.saved.clear()
     if resume := sys.modules.get("hpc_dl.keras.callbacks.resume"):
         resume.completed_fits.clear()
         sys.modules["keras"].backend.clear_session()

@@ -283,6 +283,17 @@ KERAS = {
         "save_model(model, *)",
         "save_weights_only(model, *objects_to_skip*)",
     ),
+    "keras.src.trainers.data_adapters": ("get_data_adapter(x, *)",),
+    "keras.src.trainers.data_adapters.array_data_adapter": (
+        "ArrayDataAdapter.__init__: self._epoch = 0",
+    ),
+    "keras.src.trainers.data_adapters.py_dataset_adapter": (
+        "PyDatasetAdapter.__init__: self._epoch = 0",
+        "PyDatasetAdapter._standardize_batch(batch)",
+    ),
+    "keras.src.callbacks.model_checkpoint": (
+        "ModelCheckpoint.__init__: self._batches_seen_since_last_saving = 0",
+    ),
     "keras.src.trainers.epoch_iterator": ("EpochIterator.__init__(*)",),
     "tf_keras.src.callbacks": (
         "CallbackList.on_predict_batch_end(batch, logs)",

@@ -3,6 +3,9 @@
 On each rank, `recorder` writes `fingerprints` of the tracked state after every step, and of the
 objects that `heap` finds, together with hashes of the `batches`. The command passes these `records`
 to `verdict`, which makes the `comparison` and chooses the `advice`.
+
+The `checks` concern the rest of the script. They use the variables that `script` reads, and what
+the `observer` notes of the ranks' `datasets`, evaluations and files, partly through `patches`.
 """
 
 import os

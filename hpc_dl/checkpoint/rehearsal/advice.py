@@ -40,6 +40,11 @@ BEST_WEIGHTS = """\
 Likely cause: the script loads its best weights, but does not track them or their score. Add:
     best = {"score": 0.0, "weights": copy.deepcopy(model.state_dict())}
     checkpoint.track(best=best)  # before restore(); then assign to the dict's entries"""
+#: For a learning rate that differs.
+BATCH_INDEX = """\
+The index of enumerate(loader) starts at 0 after a resume, even within an epoch. Count from the
+position of an hvd.DataLoader instead:
+    for index, batch in enumerate(loader, loader.sampler.step):"""
 #: For a script that fails only after a resume.
 AFTER_ERROR = """\
 The first start did not fail there. A resumed script begins within an epoch, without the variables
@@ -88,7 +93,9 @@ Call checkpoint.restore(), and continue the loop from the restored position with
     Loop.KERAS: Advice(
         data=f"""\
 {_TF_DATA}
-In a PyDataset, count the epochs in on_epoch_end(), and draw each batch's random numbers from:
+The thread workers of a PyDataset share the global generators, so pass use_multiprocessing=True, and
+call hvd.fit(), which seeds each batch. For model.fit() with workers, or a generator of the
+dataset's own, count the epochs in on_epoch_end(), and draw each batch's random numbers from:
     rng = np.random.default_rng([seed, hvd.rank(), self.epoch, index])""",
         state="""\
 Keep whatever one step leaves for the next in the model's weights or a callback's attributes.

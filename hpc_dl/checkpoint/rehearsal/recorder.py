@@ -12,6 +12,7 @@ from pathlib import Path
 
 from hpc_dl.checkpoint.format.tree import OF_RANK
 from hpc_dl.checkpoint.ranks.coordination import all_maxima, job_group
+from hpc_dl.checkpoint.rehearsal import observer, script
 from hpc_dl.checkpoint.rehearsal.batches import BatchLog, digest_of
 from hpc_dl.checkpoint.rehearsal.fingerprints import exemptions, fingerprint, leaves
 from hpc_dl.checkpoint.rehearsal.heap import find_untracked, has_data_parallel
@@ -63,12 +64,17 @@ class Recorder:
         self._earlier_steps = 0
         """The steps before the stage from which `Plan.saves` counts."""
         self._batches = BatchLog()
-        observed.on_batch = self._batches.add_loaded
+        observed.on_batch = self._add_loaded
+        if observer.running is not None:
+            observer.running.gradients = self._gradients
         watch_loaders()
+        at_clean_exit(self._write_warnings)
         self.schedulers: list[object] = []
         """The learning rate schedulers that the running trainer saves."""
         self.replays_all = False
         """Set by a trainer; see `Data.replays_all`."""
+        self.is_divided = False
+        """Set by ``hvd.fit``; see `Data.is_divided`."""
         self.has_steps = False
         """Whether the script reports its steps. Until it does, each of its saves counts as one."""
         self.save_is_due = False
@@ -87,6 +93,17 @@ class Recorder:
     def batch(self, batch: object) -> None:
         """Record a batch that a trainer is about to train on."""
         self._batches.add(digest_of(batch))
+
+    def _add_loaded(self, iterator: object, batch: object) -> None:
+        self._batches.add_loaded(iterator, batch)
+        if observer.running is not None:
+            observer.running.add_batch(iterator, batch)
+
+    def _gradients(self) -> list[tuple[int, int]]:
+        """Return the identity and the version of each gradient of the tracked torch parameters."""
+        parameters = [x for tracked in self._tracked for _, x in tracked.named_parameters()]
+        gradients = [x.grad for x in parameters if getattr(x, "is_leaf", False)]
+        return [(id(x), x._version) for x in gradients if x is not None]
 
     def step(self, owner: object, number: int, state: object) -> Interrupted | None:
         """Record the state of ``owner`` after a step. Collective: every rank must call it.
@@ -124,18 +141,27 @@ class Recorder:
             untracked = find_untracked(objects + self.schedulers, values)
         fingerprints = {path: fingerprint(x) for path, x in values}
         weights = _weights(owner, values)
-        data = self._batches.end_step(objects)._replace(replays_all=self.replays_all)
+        data = self._batches.end_step(objects)
+        data = data._replace(replays_all=self.replays_all, is_divided=self.is_divided)
         self.replays_all = False
         loop = _loop(owner, values)
-        self._write("step", Step(number, fingerprints, untracked, weights, data, loop, self._stage))
-        for message, kind in omissions.reported.items():
-            if message not in self._reported:
-                self._reported.add(message)
-                self._write("warning", [kind, message])
+        step = Step(number, fingerprints, untracked, weights, data, loop, self._stage)
+        variables = {} if job_group().comm.rank else script.read_variables()
+        self._write("step", step._replace(line=script.current_line(), variables=variables))
+        self._write_warnings()
+        if observer.running is not None:
+            observer.running.step()
         if not is_last:
             return None
         self._write("stopped", None)
         return Interrupted(f"the rehearsal ends this start after step {number}")
+
+    def _write_warnings(self) -> None:
+        for message, kind in list(omissions.reported.items()):
+            if message not in self._reported:
+                self._reported.add(message)
+                with suppress(FileNotFoundError):  # The rehearsal has ended.
+                    write_event(self._folder, 0, "warning", [kind, message])
 
     def _begin_stage(self, owner: object) -> None:
         """Begin the series of saves again for a new checkpointer or trainer."""
@@ -182,6 +208,7 @@ class Recorder:
                 write_event(self._folder, rank, "result", {str(directory): hashes})
 
         record()
+        self._write_warnings()
         self._closed += 1
         if self._closed <= RESUMED_STAGES:  # The models of many folds would fill the GPU.
             at_clean_exit(record)

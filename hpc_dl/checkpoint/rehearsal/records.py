@@ -3,11 +3,12 @@
 import json
 import os
 import shutil
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from enum import StrEnum, auto
 from pathlib import Path
+from types import MappingProxyType
 from typing import NamedTuple
 
 PLAN = "plan.json"
@@ -17,6 +18,8 @@ RUN = "run"
 _LARGEST_COPY = 1 << 20
 #: This many stages are tested separately. A script may call ``fit`` for each epoch.
 RESUMED_STAGES = 3
+#: The hash of data that cannot be compared between ranks.
+UNKNOWN = "unknown"
 
 
 class Loop(StrEnum):
@@ -63,6 +66,48 @@ class Data(NamedTuple):
     """Whether the script tracks an ``hvd.DataLoader``, which seeds each batch."""
     replays_all: bool = False
     """Whether a resume here reads all earlier batches again, unlike one in a later epoch."""
+    is_divided: bool = False
+    """Whether ``hvd.fit`` divides the data, which it has then compared between the ranks."""
+
+
+class Variable(NamedTuple):
+    """A variable of the script after a step."""
+
+    name: str
+    text: str
+    """Its value if that is a number or None, the length of a list, and otherwise a constant."""
+    line: str
+    """The place of its first assignment."""
+
+
+class Dataset(NamedTuple):
+    """The dataset of a sharded loader."""
+
+    line: str
+    number: int
+    """Counts the datasets of the loop in that line."""
+    digest: str
+    """The hash of some samples, or an empty string until it is known."""
+
+
+class Evaluation(NamedTuple):
+    """A loop over a sharded loader that has not trained, or a call of Keras' ``evaluate``."""
+
+    line: str
+    is_combined: bool
+    unseen: str
+    """A library through which the script may have combined the results unobserved."""
+    files: Sequence[str]
+    """The files that this rank has written during the loop, or before the next step."""
+    digest: str
+    """For Keras, the hash of the arrays, or `UNKNOWN`."""
+
+
+class WrittenFile(NamedTuple):
+    """A file that the script or one of its libraries has written."""
+
+    path: str
+    line: str
 
 
 class Untracked(NamedTuple):
@@ -90,6 +135,10 @@ class Step(NamedTuple):
     loop: Loop = Loop.TORCH
     stage: int = 0
     """The number of checkpointers or fits that have reported steps; 0 if the script only saves."""
+    line: str = ""
+    """The script's line that has reported the step."""
+    variables: Mapping[str, Variable] = MappingProxyType({})
+    """The script's variables on rank 0, by their function and name."""
 
 
 @dataclass
@@ -104,6 +153,9 @@ class Record:
     """Whether the rehearsal has ended the script."""
     results: dict[str, dict[str, str]] = field(default_factory=dict)
     """For a checkpoint directory, the hashes of its models' parameters when the script ended."""
+    datasets: list[Dataset] = field(default_factory=list)
+    evaluations: list[Evaluation] = field(default_factory=list)
+    files: list[WrittenFile] = field(default_factory=list)
 
 
 def write_event(folder: Path, rank: int, kind: str, value: object) -> None:
@@ -119,11 +171,18 @@ def read_record(folder: Path, rank: int) -> Record:
         # A rank that was killed may have left half a line.
         for kind, value in (json.loads(line) for line in file if line.endswith("\n")):
             if kind == "step":
-                number, state, found, weights, data, loop, stage = value
+                number, state, found, weights, data, loop, stage, place, variables = value
                 state = {path: Fingerprint(*x) for path, x in state.items()}
                 untracked = found and [Untracked(*x) for x in found]
                 step = Step(number, state, untracked, weights, Data(*data), Loop(loop), stage)
-                record.steps.append(step)
+                variables = {key: Variable(*x) for key, x in variables.items()}
+                record.steps.append(step._replace(line=place, variables=variables))
+            elif kind == "dataset":
+                record.datasets.append(Dataset(*value))
+            elif kind == "evaluation":
+                record.evaluations.append(Evaluation(*value))
+            elif kind == "file":
+                record.files.append(WrittenFile(*value))
             elif kind == "directory":
                 record.directories.append(value)
             elif kind == "result":

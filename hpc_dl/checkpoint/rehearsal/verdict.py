@@ -3,7 +3,7 @@
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from hpc_dl.checkpoint.rehearsal import advice
+from hpc_dl.checkpoint.rehearsal import advice, checks
 from hpc_dl.checkpoint.rehearsal.advice import ADVICE
 from hpc_dl.checkpoint.rehearsal.comparison import (
     GLOBAL_GENERATORS,
@@ -110,9 +110,15 @@ def step_name(step: Step) -> str:
 
 def other_omissions(first: list[Record]) -> list[str]:
     """Return the warnings about a first start that do not concern its resume."""
-    warnings = [text for kind, text in first[0].warnings if kind != "untracked"]
+    # The checks have some kinds, and the comparison below covers that about replicas.
+    skipped = {"untracked", "replicas", *checks.WARNINGS}
+    warnings = [text for kind, text in first[0].warnings if kind not in skipped]
+    if not all(record.steps for record in first):
+        return warnings
     a = first[0].steps[-1]
     b = first[-1].steps[-1]
+    if a.number != b.number:  # The script has failed.
+        return warnings
     if paths := [path for path in changed(a, b) if a.weights.get(path) and b.weights.get(path)]:
         warnings.append(
             f"these weights differ between ranks after step {a.number}: {shortened(paths)}. Unless "
@@ -342,7 +348,8 @@ def _describe(differences: list[Difference], expected: Steps, actual: Steps) -> 
 def _likely_cause(expected: Step, actual: Step) -> str:
     paths = changed(expected, actual)
     if any(map(is_learning_rate, paths)):
-        return "Likely cause: the learning rate depends on a variable that is not restored."
+        cause = "Likely cause: the learning rate depends on a variable that is not restored."
+        return f"{cause} {advice.BATCH_INDEX}" if expected.loop == Loop.TORCH else cause
     if any(path.startswith(GLOBAL_GENERATORS) for path in paths):
         return (
             "Likely cause: the resumed script draws other random numbers, because it seeds or "

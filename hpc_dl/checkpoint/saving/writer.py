@@ -9,7 +9,7 @@ import atexit
 import logging
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from contextlib import suppress
 from typing import Any
 
@@ -32,6 +32,9 @@ log = logging.getLogger("hpc_dl.checkpoint")
 #: Seconds after which a wait for the disk is logged, and again after twice as many.
 WARN_AFTER = 60.0
 
+#: Takes the paths of the tensors that a save has found to differ between the ranks.
+Review = Callable[[Container[str]], None]
+
 
 class Writer:
     """Runs this rank's saves, one at a time. Every rank must make the same calls."""
@@ -42,6 +45,7 @@ class Writer:
         retention: Retention,
         background: bool,
         monitor: DivergenceMonitor | None = None,
+        review: Callable[[], Review | None] = lambda: None,
     ):
         """Create a writer.
 
@@ -50,7 +54,9 @@ class Writer:
             retention: The policy for keeping old checkpoints.
             background: Save asynchronously, if the ranks support it.
             monitor: Checks the saved parameters for NaN and infinity.
+            review: Is called when a save begins, and may return a function to call after it.
         """
+        self._review = review
         self.destination, self._monitor = destination, monitor
         self.divergence: Divergence | None = None
         """Set if the last checkpoint has non-finite parameters."""
@@ -113,6 +119,7 @@ class Writer:
         start = time.monotonic()
         destination, transfer = self.destination, Transfer(self._pinned.copy)
         divergence, retention = self._check(step), self._current_retention()
+        review = self._review()
         copy = _defer_error(lambda: self._snapshot(state(), transfer))
         self.stall_seconds, self._has_reserved = time.monotonic() - start, True
 
@@ -123,6 +130,7 @@ class Writer:
                 transfer.cancel()
             self.write_seconds = max(0.0, time.monotonic() - start - self.stall_seconds)
             self._record(saved)
+            _show_differences(review, destination, copy)
             destination.remove_old(saved, retention)
 
         self._task, self._began_with = SaveTask(step, write), destination
@@ -170,6 +178,7 @@ class Writer:
         saved = self.destination.save(step, flat, divergence)
         self.stall_seconds, self.write_seconds = time.monotonic() - start, 0.0
         self._record(saved)
+        _show_differences(self._review(), self.destination, flat)
         if tidy:
             self.destination.remove_old(saved, self._current_retention())
 
@@ -224,6 +233,13 @@ class Writer:
     # Released names.
     stall, write = renamed_attribute("stall_seconds"), renamed_attribute("write_seconds")
     step_under_way = pending_step
+
+
+def _show_differences(
+    review: Review | None, destination: Destination, state: Callable[[], Flat]
+) -> None:
+    if review is not None and destination.planner is not None:
+        review(destination.planner.differing(state()))
 
 
 def _defer_error(prepare: Callable[[], Flat]) -> Callable[[], Flat]:

@@ -7,10 +7,14 @@ import math
 import sys
 import weakref
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Container, Iterator, Mapping
+from functools import partial
+from pathlib import Path
 from typing import Any
 
+from hpc_dl.checkpoint.script_checks import replicas
 from hpc_dl.checkpoint.script_checks.accumulation import Accumulation
+from hpc_dl.checkpoint.script_checks.stages import check_trial
 from hpc_dl.checkpoint.script_checks.untracked import (
     has_scheduler,
     untracked_optimizers,
@@ -63,6 +67,8 @@ class OmissionChecks:
         observed.optimizers.clear()  # Those of an earlier stage matter only if they step again.
         self.awaits_step = True
         """Whether no step has followed the start or the last restore."""
+        self._saves_are_steps = False
+        """Whether the last save has shown training, which a script need not report otherwise."""
         self._resumes = False
         self._scheduled: list[str] = []
         self._counted = weakref.WeakKeyDictionary({x: use.counted for x, use in live_samplers()})
@@ -296,8 +302,21 @@ class OmissionChecks:
                 "number of completed steps",
             )
 
-    def before_save(self) -> None:
-        """Check that a save which cannot wait loses no gradients."""
+    def review_save(self) -> Callable[[Container[str]], None] | None:
+        """Return a function that checks the tensors which the next save finds to differ."""
+        # Before the first step, the script may not have broadcast its models yet.
+        if self._group.comm.rank != 0 or (self.awaits_step and not self._saves_are_steps):
+            return None
+        modules = replicas.unguarded_parameters(self._tracked)
+        return partial(replicas.warn_of_differences, modules) if modules else None
+
+    def before_save(self, step: int, directory: Path) -> None:
+        """Check that a save is no earlier trial's result, and that it loses no gradients."""
+        is_untrained = self.awaits_step and step == self._restored_step
+        self._saves_are_steps = not is_untrained
+        first = next((x for _, x in self._tracked.named_parameters()), None)
+        if first is not None:
+            check_trial(directory, first, step if is_untrained else 0, self._group.comm.rank)
         if self._group.comm.rank == 0 and self._accumulation.is_under_way():
             self._warn(
                 "accumulation",

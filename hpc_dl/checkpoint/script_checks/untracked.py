@@ -18,8 +18,18 @@ from hpc_dl.world import current, is_initialized
 class WrapsOptimizer(Protocol):
     """The gradient synchronizer of a ``DistributedOptimizer`` for torch."""
 
+    @property
+    def has_replicas(self) -> bool:
+        """Whether all ranks should have the same whole model, and the guard checks that."""
+
     def wrapped_optimizers(self) -> tuple[Any, Any] | None:
         """Return the wrapped optimizer and the original, or None if the former was deleted."""
+
+
+def wrappers() -> list[WrapsOptimizer]:
+    """Return the synchronizers of this process's wrapped torch optimizers."""
+    synchronizers = current().optimizers if is_initialized() else ()
+    return [x for x in synchronizers if isinstance(x, WrapsOptimizer)]
 
 
 def untracked_optimizers(tracked: TrackedObjects, state: Any, resumes: bool) -> Iterator[str]:
@@ -32,18 +42,16 @@ def untracked_optimizers(tracked: TrackedObjects, state: Any, resumes: bool) -> 
     saved = list(tracked.optimizers().values())
     if not saved and not resumes:
         return
-    synchronizers = current().optimizers if is_initialized() else ()
-    wrappers = [x for x in synchronizers if isinstance(x, WrapsOptimizer)]
-    pairs = [pair for x in wrappers if (pair := x.wrapped_optimizers()) is not None]
+    pairs = [pair for x in wrappers() if (pair := x.wrapped_optimizers()) is not None]
     # Loading the optimizer from before wrapping does not restore the wrapped one.
     given = {id(argument) for _, argument in pairs}
-    covered = {id(p) for x in saved if id(x) not in given for p in _parameters_of(x)}
+    covered = {id(p) for x in saved if id(x) not in given for p in parameters_of(x)}
     names = {id(p): name for name, p in reversed(list(tracked.named_parameters()))}
     wrapped = [optimizer for optimizer, _ in pairs]
     stepped = [reference() for reference in observed.optimizers.copy().values()]
     with_state = [x for x in wrapped + stepped if _has_state(x)]
     for optimizer in (wrapped if saved else []) + with_state:
-        trained = [id(p) for p in _parameters_of(optimizer) if p.requires_grad]
+        trained = [id(p) for p in parameters_of(optimizer) if p.requires_grad]
         missing = [key for key in trained if key in names and key not in covered]
         if missing and _count_dicts_with("param_groups", state) <= len(saved):
             covered.update(missing)  # Its inner optimizers need no warning of their own.
@@ -79,9 +87,9 @@ def untracked_schedulers(
     saved = [thing for thing in tracked.objects() if isinstance(thing, kind)]
     if not scheduled or not all(hasattr(x, "optimizer") for x in saved):
         return
-    covered = {id(p) for x in saved for p in _parameters_of(x.optimizer)}
+    covered = {id(p) for x in saved for p in parameters_of(x.optimizer)}
     for name, optimizer in tracked.optimizers().items():
-        is_missing = name in scheduled and covered.isdisjoint(map(id, _parameters_of(optimizer)))
+        is_missing = name in scheduled and covered.isdisjoint(map(id, parameters_of(optimizer)))
         if is_missing and _count_dicts_with("_last_lr", state) <= len(saved):
             yield (
                 f"the learning rate scheduler of {name!r} is not tracked, so a resumed run starts "
@@ -89,7 +97,7 @@ def untracked_schedulers(
             )
 
 
-def _parameters_of(optimizer: Any) -> list[Any]:
+def parameters_of(optimizer: Any) -> list[Any]:
     """Return an optimizer's parameters; under ZeRO, both its shards and the model's."""
     groups = [group["params"] for group in getattr(optimizer, "param_groups", ())]
     if hasattr(optimizer, "whole_parameters"):

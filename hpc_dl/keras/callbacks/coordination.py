@@ -317,7 +317,8 @@ class FitCoordinator(Callback):
             ranks, least, most = self._process_set.ranks, batches.argmin(), batches.argmax()
             raise MismatchError(
                 f"in {when} rank {ranks[least]} has {batches[least]:.0f} batches and rank "
-                f"{ranks[most]} has {batches[most]:.0f}: give the ranks equally many samples. "
+                f"{ranks[most]} has {batches[most]:.0f}: give the ranks equally many samples, "
+                f"or pass all the data to hvd.fit(model, ...). "
                 f"For a batched tf.data.Dataset, pass data.take({batches[least]:.0f}) to fit(), or "
                 f"data.repeat() with steps_per_epoch={batches[least]:.0f}"
             )

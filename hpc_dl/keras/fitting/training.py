@@ -9,6 +9,7 @@ import keras
 import numpy as np
 
 from hpc_dl.checkpoint.parts.on_keras import model_optimizers
+from hpc_dl.checkpoint.rehearsal import current_rehearsal
 from hpc_dl.core.keras_api import inner_optimizer, is_keras2, keras_of, steps_per_execution
 from hpc_dl.errors import OptionError, UnsupportedError
 from hpc_dl.keras.backend import NAME, to_numpy
@@ -146,6 +147,8 @@ def fit(
     elif validation_split:
         raise OptionError("validation_split needs arrays; for other data, pass validation_data")
     training = divide_training(data, settings, class_weight)
+    if (rehearsal := current_rehearsal()) is not None:
+        rehearsal.is_divided = not callable(data)
     validation = Divided(None)
     if held_out is not None:
         size = validation_batch_size or batch_size

@@ -24,6 +24,7 @@ from hpc_dl.torch.loading.workers import failed_batch, torch_loader
 
 #: The settings of torch's samplers that the loader reads only once.
 _SETTINGS = ("batch_size", "drop_last", "num_samples", "replacement", "seed", "shuffle", "weights")
+_SUBSET = "the hash of the Subset's indices"
 
 
 class Task(NamedTuple):
@@ -170,7 +171,7 @@ class IndexedBatches:
         own.update(remainder=division.remainder)
         if isinstance(loader.dataset, data.Subset):  # a shard, or a split with the rank's own seed
             indices = plain(loader.dataset.indices)
-            own["the hash of the Subset's indices"] = derive_seed(indices).hex()[:16]
+            own[_SUBSET] = derive_seed(indices).hex()[:16]
         if first is not None:
             name = type(self._custom).__name__
             self._draw(1)
@@ -184,6 +185,14 @@ class IndexedBatches:
         found = gather(own, division.size)
         for rank, theirs in enumerate(found):
             for key, value in theirs.items():
+                if value != found[0].get(key) and key == _SUBSET:
+                    raise OptionError(
+                        f"the Subset's indices differ between ranks 0 and {rank}. If it is a "
+                        "random split, the ranks would train on each other's validation data, so "
+                        "give it one seed: random_split(data, lengths, "
+                        "torch.Generator().manual_seed(0)). If it is this rank's shard, pass the "
+                        "whole dataset instead, which hvd.DataLoader shards"
+                    )
                 if value != found[0].get(key):
                     raise OptionError(
                         f"{key} is {value} on rank {rank}, but {found[0].get(key)} on rank 0. "

@@ -284,6 +284,11 @@ class GradientSynchronizer:
         if self._saved:
             self.load_compression_state(self._saved)
 
+    @property
+    def has_replicas(self) -> bool:
+        """Whether all ranks should have the same whole model, and the guard checks that."""
+        return self.options.guard and self.sharded is None
+
     def wrapped_optimizers(self) -> tuple[torch.optim.Optimizer, torch.optim.Optimizer] | None:
         """Return the wrapped optimizer and the original, or None if the former was deleted."""
         optimizer: Any = self._optimizer()
