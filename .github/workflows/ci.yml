@@ -11,12 +11,17 @@ permissions:
 
 jobs:
   check:
-    runs-on: ubuntu-24.04
+    runs-on: ${{ matrix.runner }}
     timeout-minutes: 60
     strategy:
       fail-fast: false
       matrix:
+        runner: [ubuntu-24.04]
         target: [test, lint]
+        include:
+          # Only ARM hardware tests the ordering of shared memory; an emulator has that of its host.
+          - runner: ubuntu-24.04-arm
+            target: test
     env:
       # The runner has no GPU, so it needs none of the CUDA libraries that come with PyPI's torch.
       PIP_ARGS: --no-cache-dir --extra-index-url https://download.pytorch.org/whl/cpu

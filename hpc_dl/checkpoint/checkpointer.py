@@ -112,7 +112,8 @@ class Checkpointer:
             directory: A directory that all ranks can access. It is created if necessary, and must
                 not be in use by another job, or hold the checkpoints of a run with another
                 command, unless ``HPC_DL_CONTINUE_FROM`` names that run. If several tasks of a sweep
-                name the same directory, all but the first get a subdirectory of it.
+                name the same directory, all but the first get a subdirectory of it. If you may
+                only read it, `restore` works with a warning, and `step` and `save` fail.
             keep: The number of checkpointed steps with finite parameters to keep, or None for all.
             every_steps: Save at every multiple of this many steps.
             every_seconds: Save this many seconds after the previous save.
@@ -124,7 +125,7 @@ class Checkpointer:
                 written there first and then copied to ``directory``. A restart uses the newest one
                 from either place. A node needs space for two checkpoints, or three after a
                 divergence. If your site wipes local disks after each job, the local copies help
-                only with restarts within a job.
+                only with restarts within a job. Only you can read them.
             redundancy: How node-local checkpoints survive the loss of nodes: ``"partner"``,
                 ``"xor:set=8"`` (one node per set) or ``"rs:k=2,set=8"`` (k nodes per set). These
                 take 100%, 1/7 and 1/3 more space. Adjacent nodes are put into different sets,
@@ -145,8 +146,8 @@ class Checkpointer:
         Raises:
             OptionError: A number is out of range, or the redundancy is unknown or needs more nodes.
             MissingComponentError: ``redundancy`` needs a library that is not installed.
-            CheckpointError: The directory is not writable, is in use, or belongs to another run.
-                Raised on every rank.
+            CheckpointError: The directory cannot be created, is in use, or belongs to another
+                run. Raised on every rank.
         """
         for name, value in (("keep", keep), ("keep_every", keep_every)):
             if value is not None and value < 1:

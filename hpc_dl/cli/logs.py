@@ -57,7 +57,7 @@ def command(run: str | None, follow: bool, lines: int, task: int | None, raw: bo
     if task is None and is_task(folder):
         folder, task = folder.parent, int(folder.name)
     elif task is None and run and not Path(run).is_dir() and (named := _TASK.fullmatch(run)):
-        is_run_of_task = record.read(folder).template == record.OWN_SCRIPT
+        is_run_of_task = record.read_summary(folder).template == record.OWN_SCRIPT
         if not is_run_of_task:
             task = int(named[1])
     path = folder / (LOG if task is None else f"{task}.log")

@@ -43,6 +43,7 @@ from hpc_dl.cli.run_status import (
     running_launcher,
     task_state,
 )
+from hpc_dl.core.redaction import redact, redact_command
 from hpc_dl.core.step_clock import PARTS
 from hpc_dl.core.text import plural
 from hpc_dl.errors import CheckpointError, DataError, OptionError
@@ -74,14 +75,6 @@ from hpc_dl.observe.svg_charts import (
     shorten,
     stacked_bar,
 )
-
-HIDDEN = "(hidden)"
-_SECRET = re.compile(r"secret|passw|credential|(api|private|access).?key", re.IGNORECASE)
-_TOKEN = re.compile(r"token(?!iz)", re.IGNORECASE)
-_SPECIAL_TOKEN = re.compile(r"(?<![a-z])(bos|eos|pad|unk|sep|cls|mask).?token", re.IGNORECASE)
-#: A count such as 512, 1e9 or 10B, or a flag.
-_HARMLESS = re.compile(r"-?[\d_.,]{1,16}(e\+?\d{1,2}|[kmbgt])?|true|false|none", re.IGNORECASE)
-_URL_PASSWORD = re.compile(r"(?<=://)[^/@\s]+(?=@)")
 
 #: The maximum number of ranks in the table. The slowest are shown.
 MOST_RANKS = 64
@@ -320,6 +313,9 @@ def _read_submission(run: Path, notes: list[str]) -> record.Record | None:
         return None
     except DataError as error:
         notes.append(f"The settings could not be read: {error}.")
+    try:
+        return record.read_summary(run)
+    except DataError:
         return None
 
 
@@ -484,7 +480,7 @@ def _settings(
     settings |= options
     if settings.get("comm") == "auto" and isinstance(summary.get("comm"), str):
         settings["comm"] = f"{summary['comm']} (chosen by auto)"
-    if submitted:
+    if submitted and submitted.command:  # A summary has no settings.
         if submitted.template != record.OWN_SCRIPT:
             settings |= {"site": submitted.site, "template": submitted.template}
         # Hide defaults, which name a container runtime and servers even if the job uses neither.
@@ -575,42 +571,3 @@ def _mean_steps(lines: Sequence[Line]) -> dict[int, dict[str, float]]:
         return float(sum(getattr(line.ranks[rank], part) * line.steps for line in used) / steps)
 
     return {n: {part: mean(part, n) for part in PARTS} for n in range(len(lines[-1].ranks))}
-
-
-def is_secret(name: str, value: str) -> bool:
-    """Guess whether a setting is a secret. Options about language-model tokens are not.
-
-    >>> is_secret("--hf-token", "hf_abc"), is_secret("--max-tokens", "512")
-    (True, False)
-    """
-    if _SECRET.search(name):
-        return True
-    if not _TOKEN.search(_SPECIAL_TOKEN.sub("", name)):
-        return False
-    return name.lower().endswith("token") or not _HARMLESS.fullmatch(value)
-
-
-def redact(name: str, value: str) -> str:
-    """Return the value of a setting without secrets."""
-    return HIDDEN if is_secret(name, value) else _URL_PASSWORD.sub(HIDDEN, value)
-
-
-def redact_command(command: Sequence[str]) -> str:
-    """Return a command line without secrets.
-
-    >>> redact_command(["train.py", "--token", "abc", "--env=API_KEY=abc"])
-    'train.py --token (hidden) --env=API_KEY=(hidden)'
-    """
-    shown, option = [], ""
-    for word in map(str, command):
-        # A word may hold several assignments, as in --env=API_KEY=abc.
-        ends = [match.end() for match in re.finditer("=", word)]
-        secret = next((end for end in ends if is_secret(word[: end - 1], word[end:])), None)
-        if not word.startswith("--") and is_secret(option, word):
-            shown.append(HIDDEN)
-        elif secret is not None:
-            shown.append(word[:secret] + HIDDEN)
-        else:
-            shown.append(_URL_PASSWORD.sub(HIDDEN, shlex.quote(word)))
-        option = word if word.startswith("-") and "=" not in word else ""
-    return " ".join(shown)

@@ -25,6 +25,7 @@ from hpc_dl.cli.run_health import (
 from hpc_dl.core.files import replace_file
 from hpc_dl.core.json_lines import parse_object, read_tails
 from hpc_dl.core.processes import start_time
+from hpc_dl.core.run_files import summary_of
 from hpc_dl.core.text import abridged, plural
 from hpc_dl.errors import DataError, LaunchError, OptionError
 from hpc_dl.health import ledger
@@ -87,7 +88,7 @@ def job_statuses(run: Path) -> list[JobStatus]:
     Raises:
         LaunchError: Slurm does not respond.
     """
-    submitted = record.read(run)
+    submitted = record.read_summary(run)
     if record.outcome(run) == FINISHED:
         # Slurm may have forgotten the job.
         return [_job_status(run, False, SlurmJob(jobs.ids(submitted.jobs[-1:]), ""))]
@@ -299,7 +300,7 @@ def _owner(named: str, known: Iterable[Path]) -> tuple[Path, str] | None:
     damaged = None
     for run in known:
         try:
-            submitted = record.read(run)
+            submitted = record.read_summary(run)
         except DataError as error:  # Report this only if no other run has the job.
             damaged = error
             continue
@@ -331,13 +332,13 @@ def jobs_of(named: str) -> tuple[str, ...]:
         OptionError: The directory was never submitted.
     """
     if not named[:1].isdigit() or Path(named).is_dir():
-        return record.read(Path(named)).jobs
+        return record.read_summary(Path(named)).jobs
     found = _owner(named, record.runs(Path("runs")))
     if found is None:
         return (named,)
     run, one = found
     task, number = jobs.ids([named]), jobs.ids([one])
-    return (one.replace(number, task, 1),) if task != number else record.read(run).jobs
+    return (one.replace(number, task, 1),) if task != number else record.read_summary(run).jobs
 
 
 def poll_intervals() -> Iterator[float]:
@@ -389,7 +390,9 @@ def _show_failures(run: Path, statuses: list[JobStatus]) -> None:
 def is_launched(run: Path) -> bool:
     """Return whether a directory holds a run that was started without ``hpc-dl submit``."""
     known = (METRICS, POSITION, SUMMARY, divergence.DIVERGED, END, LAUNCHER, ledger.FOLDER, HEALTH)
-    return not (run / record.SUBMIT).exists() and any((run / name).exists() for name in known)
+    # Unlike `Path.exists`, this does not fail for the private directory of another user.
+    exists = os.path.exists
+    return not exists(run / record.SUBMIT) and any(exists(run / name) for name in known)
 
 
 def launched_runs(folder: Path) -> list[Path]:
@@ -432,7 +435,8 @@ def is_running(run: Path) -> bool:
 def record_launcher(run: Path) -> None:
     """Record that this process is running the job of a run directory."""
     launcher = {"host": socket.gethostname(), "pid": os.getpid(), "start": start_time(os.getpid())}
-    (run / END).unlink(missing_ok=True)
+    for name in (END, summary_of(END)):
+        (run / name).unlink(missing_ok=True)
     replace_file(run / LAUNCHER, [json.dumps(launcher).encode()], several_writers=True)
 
 
@@ -502,6 +506,10 @@ def launched_status(run: Path) -> JobStatus:
     runs_now = runs_now or bool(host)
     if not runs_now and (ended := status_from_exit(run)) is not None:
         return mark_diverged(ended)
+    is_private = (run / END).exists() and not os.access(run / END, os.R_OK)
+    if is_private and not (runs_now or complete or record.ending(run)):
+        message = f"only the run's owner can read {END}, of which earlier releases wrote no summary"
+        return JobStatus(run, "", "unknown", message, count_starts(run), progress(run, False), None)
     state = "running" if runs_now else "finished" if complete else "stopped"
     message = _describe_running(run) if runs_now else _last_change(run)
     if state == "stopped" and (failure := final_failure(run)) is not None:

@@ -69,7 +69,14 @@ def replace_file(
     try:
         flags |= os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC
         permissions = 0o666 if mode is None else mode
-        descriptor = os.open(temporary, flags, permissions)
+        try:
+            descriptor = os.open(temporary, flags, permissions)
+        except PermissionError:
+            if several_writers:
+                raise
+            # An interrupted write of another user may have left a file with the fixed name.
+            replace_file(path, content, mode=mode, durable=durable, several_writers=True)
+            return
         try:
             if mode is not None:  # The umask may have cleared some bits.
                 os.fchmod(descriptor, mode)
@@ -100,6 +107,32 @@ def sync_folder(path: Path) -> None:
             raise
     finally:
         os.close(descriptor)
+
+
+def is_own_folder(path: Path) -> bool:
+    """Return whether a path is a directory of this user, and not a link to one."""
+    try:
+        status = path.lstat()
+    except (FileNotFoundError, NotADirectoryError, PermissionError):
+        return False
+    return stat.S_ISDIR(status.st_mode) and status.st_uid == os.geteuid()
+
+
+def make_private_folder(path: Path) -> None:
+    """Create or reuse a directory for this user alone, in a place such as /tmp.
+
+    Any user can create a name there first, so an existing directory is checked.
+
+    Raises:
+        PermissionError: The path belongs to another user, or others could write to it.
+        OSError: It cannot be created.
+    """
+    with suppress(FileExistsError):
+        os.mkdir(path, 0o700)
+    if not is_own_folder(path) or path.lstat().st_mode & 0o022:
+        raise PermissionError(f"{path} is not a directory that only this user can write to")
+    if path.lstat().st_mode & 0o077:
+        path.chmod(0o700)
 
 
 def anonymous_file(name: str) -> int:

@@ -4,6 +4,8 @@ A stored run keeps the supervisor of the release that submitted it, so no name m
 supervisor imports this module under Python 3.6.
 """
 
+import os
+
 # In the run directory:
 #: How the last start has ended.
 ENDING = "end.json"
@@ -58,3 +60,20 @@ BY_SRUN = "srun"
 UNOBSERVED = "unobserved"
 #: Joins the rank and the world size in the marker of a rank that has run the script to its end.
 RANK_OF_SIZE = "-of-"
+
+
+def summary_of(path: str) -> str:
+    """Return the path of a private record's summary, which follows the umask.
+
+    A summary has the format of its record, without any text that may hold a secret.
+
+    >>> summary_of("run/end.json")
+    'run/end.summary.json'
+    """
+    stem, suffix = os.path.splitext(path)
+    return f"{stem}.summary{suffix}"
+
+
+def record_or_summary(path: str) -> str:
+    """Return the path of a private record, or that of its summary if this user may not read it."""
+    return summary_of(path) if os.path.exists(path) and not os.access(path, os.R_OK) else path

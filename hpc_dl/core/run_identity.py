@@ -10,13 +10,15 @@ import json
 import os
 import shlex
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime
+from functools import cache
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from hpc_dl.core.launcher_env import RUN_DIR, SUPERVISOR, real_path
+from hpc_dl.core.redaction import HIDDEN, redact_command, redact_words
 from hpc_dl.core.retries import is_transient, retry
 from hpc_dl.core.sweep_task import current_task
 from hpc_dl.errors import CheckpointError
@@ -24,37 +26,65 @@ from hpc_dl.errors import CheckpointError
 #: Other runs, or checkpoint paths, that this run continues on purpose, separated by colons.
 CONTINUE_FROM = "HPC_DL_CONTINUE_FROM"
 SUBMIT = "submit.json"
+#: The fields of an `Author` that a checkpoint stores.
+AUTHOR_FACTS = ("run", "run_id", "command", "array_task", "command_digest", "submitted_digest")
+#: One salt serves all saves of a process, so that it computes each digest only once.
+_SALT = os.urandom(16).hex()
+#: The rounds of PBKDF2, which slow down the guessing of a password. They are part of the format.
+_ROUNDS = 50_000
 
 
 class Author(NamedTuple):
-    """The run that saves a checkpoint. Whatever is unknown is an empty string."""
+    """The run that saves a checkpoint. Whatever is unknown is empty.
+
+    Arguments and variables may hold secrets, and others may read a checkpoint. So it stores only
+    the redacted command, for display, and salted digests, for comparison.
+    """
 
     run: str = ""
     """Its directory, at the time of the save."""
     run_id: str = ""
     command: str = ""
-    """The script and its arguments, as the rank has received them."""
-    submitted: str = ""
-    """A hash of the command as it was submitted. Unlike `command`, it has no paths of one job."""
+    """The script and its redacted arguments."""
     array_task: str = ""
     """``JOB_INDEX`` in a user's own job array, whose script may derive settings from the index."""
+    words: tuple[str, ...] = ("",)
+    """The script's file name and its arguments, which are redacted if there is a digest."""
+    submitted: str = ""
+    """A hash of the command as it was submitted. Unlike `words`, it has no paths of one job."""
+    command_digest: str = ""
+    """The stored form of `words`. Releases up to 0.5.0 stored the whole command instead."""
+    submitted_digest: str = ""
+    """The stored form of `submitted`. Releases up to 0.5.0 stored that hash without a salt."""
 
     @classmethod
     def from_facts(cls, facts: Mapping[str, Any]) -> "Author":
         """Read the entries that were stored with a checkpoint."""
-        author = cls(*(str(facts.get(name) or "") for name in cls._fields))
+        stored: dict[str, Any] = {name: str(facts.get(name) or "") for name in AUTHOR_FACTS}
+        author = cls(**stored, submitted=str(facts.get("submitted") or ""))
         if author.run and not author.run_id:
-            return author._replace(run_id=os.path.realpath(author.run))
-        return author
-
-    @property
-    def words(self) -> list[str]:
-        """The script's file name and its arguments."""
+            author = author._replace(run_id=os.path.realpath(author.run))
         try:
-            script, *arguments = shlex.split(self.command)
+            return author.with_command(shlex.split(author.command))
         except ValueError:
-            return [""]
-        return [os.path.basename(script), *arguments]
+            return author
+
+    def with_command(self, command: Sequence[str]) -> "Author":
+        """Return a copy that has this script and these arguments."""
+        if not command:
+            return self
+        script, *arguments = command
+        shown = f"{shlex.quote(script)} {redact_command(arguments)}".rstrip()
+        return self._replace(command=shown, words=(os.path.basename(script), *arguments))
+
+    def facts(self) -> dict[str, str]:
+        """Return the entries to store with a checkpoint."""
+        facts = {name: getattr(self, name) for name in AUTHOR_FACTS}
+        if self.command and not self.command_digest:
+            facts["command_digest"] = _digest(json.dumps(self.words), _SALT)
+        if self.submitted:
+            facts["submitted_digest"] = _digest(self.submitted, _SALT)
+        return facts
 
     def __str__(self) -> str:
         if not self.command:
@@ -65,13 +95,12 @@ class Author(NamedTuple):
 
 def current_author() -> Author:
     """Describe the run of this process. It reads a file, so call it on one rank."""
-    command = shlex.join(sys.argv)
     array_task = ""
     # The tasks of `hpc-dl submit` and `sweep` get separate checkpoint directories instead.
     if os.environ.get("SLURM_ARRAY_JOB_ID") and current_task() is None:
         array_task = f"{os.environ['SLURM_ARRAY_JOB_ID']}_{os.environ.get('SLURM_ARRAY_TASK_ID')}"
     if not (run := os.environ.get(RUN_DIR)):
-        return Author(command=command, array_task=array_task)
+        return Author(array_task=array_task).with_command(sys.argv)
     run = os.path.abspath(run)
     submitted = ""
     identity, record = _identify(Path(run))
@@ -86,7 +115,18 @@ def current_author() -> Author:
             words = [os.path.normpath(script), *arguments, settings]
             text = json.dumps([" ".join(words).split(), variables], sort_keys=True)
             submitted = hashlib.sha256(text.encode()).hexdigest()[:16]
-    return Author(run, identity, command, submitted, array_task)
+    return Author(run, identity, array_task=array_task, submitted=submitted).with_command(sys.argv)
+
+
+@cache
+def _digest(text: str, salt: str) -> str:
+    """Return ``SALT:HASH`` for a text that may hold secrets."""
+    hashed = hashlib.pbkdf2_hmac("sha256", ascii(text).encode(), ascii(salt).encode(), _ROUNDS)
+    return f"{salt}:{hashed.hex()}"
+
+
+def _is_digest_of(digest: str, text: str) -> bool:
+    return digest == _digest(text, digest.partition(":")[0])
 
 
 def was_submitted_before(moment: str) -> bool:
@@ -177,8 +217,13 @@ def may_continue(path: Path, author: Author, this: Author) -> bool:
         return True
     if author.run_id == this.run_id:  # A copy has the command of its original.
         return False
+    if is_same_command(author, this):
+        return True
     # A path that both commands name is shared by accident as easily as one in the script.
-    return is_same_command(author, this) or bool(_named_by(this, path) - _named_by(author, path))
+    arguments: Sequence[str] = this.words[1:]
+    if any(HIDDEN in word for word in author.words):  # They may hide the same path.
+        arguments = redact_words(arguments)
+    return bool(_named_by(arguments, path) - _named_by(author.words[1:], path))
 
 
 def is_entitled(path: Path, author: Author, this: Author) -> bool:
@@ -199,9 +244,18 @@ def is_accepted(path: Path, author: Author) -> bool:
 
 
 def is_same_command(author: Author, this: Author) -> bool:
-    """Return whether two runs have the same script and arguments."""
+    """Return whether a checkpoint's run has the script and arguments of `current_author`."""
+    if author.submitted_digest and this.submitted:
+        return _is_digest_of(author.submitted_digest, this.submitted)
     if author.submitted and this.submitted:
         return author.submitted == this.submitted
+    return has_same_words(author, this)
+
+
+def has_same_words(author: Author, this: Author) -> bool:
+    """Compare like `is_same_command`, but as the ranks have received the commands."""
+    if author.command_digest:
+        return _is_digest_of(author.command_digest, json.dumps(this.words))
     return author.words == this.words
 
 
@@ -241,9 +295,9 @@ def describe_remedy(path: Path, author: Author) -> str:
     )
 
 
-def _named_by(author: Author, path: Path) -> set[Path]:
+def _named_by(arguments: Sequence[str], path: Path) -> set[Path]:
     """Return the arguments of a command that lead to a path, other than the working directory."""
-    named = {_real(text) for word in author.words[1:] if (text := named_path(word))}
+    named = {_real(text) for word in arguments if (text := named_path(word))}
     return {x for x in named if path.is_relative_to(x) and not _real(".").is_relative_to(x)}
 
 

@@ -4,7 +4,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from hpc_dl.core.json_lines import parse_fields, read_log
-from hpc_dl.core.run_files import RESTARTS
+from hpc_dl.core.run_files import RESTARTS, record_or_summary
 
 
 class Restart(NamedTuple):
@@ -34,7 +34,7 @@ class Restart(NamedTuple):
 
 def read_restarts(run: Path) -> list[Restart]:
     """Return the restarts of a run, oldest first. Damaged lines are skipped."""
-    return read_log(run / RESTARTS, _parse)
+    return read_log(Path(record_or_summary(str(run / RESTARTS))), _parse)
 
 
 def _parse(line: bytes) -> Restart:

@@ -114,7 +114,8 @@ class RunFiles:
         if named is not None and Path(named) != self.run and os.path.isdir(named):
             with suppress(OSError):  # The launcher must find a hang, so tell it first.
                 content = [os.fsencode(named)]
-                replace_file(Path(self._chosen), content, durable=False, several_writers=True)
+                chosen = Path(self._chosen)
+                replace_file(chosen, content, mode=0o600, durable=False, several_writers=True)
                 self._withdraw_contact()
                 self.run = Path(named)
 

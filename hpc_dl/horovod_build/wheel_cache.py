@@ -8,7 +8,6 @@ import contextlib
 import hashlib
 import json
 import os
-import stat
 import sys
 import tempfile
 from collections.abc import Iterable, Iterator, Mapping
@@ -16,7 +15,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from hpc_dl.core.file_locks import lock_file
-from hpc_dl.core.files import NO_LOCKS, replace_file
+from hpc_dl.core.files import NO_LOCKS, make_private_folder, replace_file
 from hpc_dl.errors import BuildError
 
 METADATA = "wheel.json"
@@ -97,17 +96,13 @@ def default_folder(environ: Mapping[str, str]) -> Path:
 
 def _private_folder() -> Path:
     # Wheels are installed from here, so other users must not be able to write to it.
-    user = os.getuid()
-    folder = Path(tempfile.gettempdir()) / f"hpc_dl-{user}"
+    folder = Path(tempfile.gettempdir()) / f"hpc_dl-{os.getuid()}"
     try:
-        folder.mkdir(mode=0o700, exist_ok=True)
-        found = folder.lstat()
+        make_private_folder(folder)
     except OSError as error:
         raise BuildError(
-            f"no home directory, and {folder} cannot be created: {error}; {_CACHE_HINT}"
+            f"no home directory, and {folder} cannot be used: {error}; {_CACHE_HINT}"
         ) from None
-    if not stat.S_ISDIR(found.st_mode) or found.st_uid != user or found.st_mode & 0o077:
-        raise BuildError(f"no home directory, and others can write to {folder}; {_CACHE_HINT}")
     return folder
 
 

@@ -20,6 +20,7 @@ import traceback
 from collections.abc import Mapping, MutableMapping, Sequence
 from pathlib import Path
 
+from hpc_dl.core.files import make_private_folder
 from hpc_dl.core.framework_variables import (
     LAUNCH_ADDRESS,
     LAUNCH_PORT,
@@ -77,6 +78,8 @@ KERNEL_CACHES = {
         "MIOPEN_USER_DB_PATH": "miopen",
     },
 }
+#: With the job's ID, this is MIOpen's directory in ``presets/amd.toml``.
+PRESET_CACHE = "/tmp/miopen-"
 
 
 def main(arguments: Sequence[str]) -> None:
@@ -186,6 +189,7 @@ def _prepare(place: RankPlacement, expected: int, is_shell: bool = False) -> Non
         warning = use_local_kernel_caches(socket.gethostname(), os.environ)
         if warning and not place.local_rank:
             print(f"hpc-dl: {warning}", file=sys.stderr)
+    claim_preset_cache(os.environ)
     if expected and (place.size or 1) != expected:
         raise _wrong_size(place.size or 1, expected)
     _set_framework_variables(place, os.environ)
@@ -208,6 +212,17 @@ def _prepare(place: RankPlacement, expected: int, is_shell: bool = False) -> Non
     leave_exit_to_runner()
 
 
+def claim_preset_cache(environ: MutableMapping[str, str]) -> None:
+    """Make the directory private that the preset for AMD GPUs names for MIOpen's kernels."""
+    folder = PRESET_CACHE + environ.get("SLURM_JOB_ID", "")
+    if variables := [name for name in KERNEL_CACHES["/dev/kfd"] if environ.get(name) == folder]:
+        with contextlib.suppress(OSError):  # MIOpen reports a /tmp that cannot be written.
+            try:
+                make_private_folder(Path(folder))
+            except PermissionError:  # Another user has taken the name.
+                environ.update(dict.fromkeys(variables, tempfile.mkdtemp(prefix="miopen-")))
+
+
 def use_local_kernel_caches(node: str, environ: MutableMapping[str, str]) -> str:
     """Give this node its own Triton, Inductor and MIOpen caches, so that nodes do not race.
 
@@ -228,11 +243,7 @@ def use_local_kernel_caches(node: str, environ: MutableMapping[str, str]) -> str
     try:
         # The node is in the name because some sites put TMPDIR on a shared file system.
         folder = Path(tempfile.gettempdir(), f"hpc-dl-kernels-{os.getuid()}-{node}")
-        folder.mkdir(mode=0o700, exist_ok=True)
-        found = folder.lstat()
-        # The caches hold code that the ranks load, and any user can create a name in /tmp.
-        if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.getuid() or found.st_mode & 0o022:
-            raise PermissionError(f"{folder} is not a private directory")
+        make_private_folder(folder)  # The caches hold code that the ranks load.
         for name in unset.values():
             (folder / name).mkdir(exist_ok=True)
     except OSError as error:

@@ -574,7 +574,7 @@ def _find_unfinished(
         before = _read_options(folder, options)
         wanted = _with_defaults(options, defaults, before)
         is_same = wanted.keys() == before.keys() and not _differences(wanted, before)
-        if (folder / SUMMARY).exists() or not is_same:
+        if not is_same or (folder / SUMMARY).exists():  # That of another user may be private.
             continue
         if not Store(checkpoints).entries():
             continue

@@ -6,6 +6,7 @@ A missing component fails a test in continuous integration, and skips it elsewhe
 import functools
 import importlib.util
 import os
+import platform
 import re
 import shutil
 import subprocess
@@ -128,6 +129,19 @@ def _hosts() -> str:
     return unavailable()
 
 
+def _users() -> str:
+    if os.geteuid() != 0:
+        return "acting as other users needs root"
+    return _programs("install util-linux", "unshare", "mount", "setpriv")
+
+
+def _arm_emulator() -> str:
+    if platform.machine() != "x86_64":
+        return "ARM is emulated only on x86-64"
+    problem = _programs("the emulator comes from Debian's packages", "apt-get", "dpkg")
+    return problem or _programs("install it from conda-forge", "micromamba", "uv")
+
+
 def _slurm() -> str:
     programs = ("slurmctld", "slurmd", "munged", "nsenter", "unshare", "setpriv")
     return _programs("install Slurm (as root on Debian: `make components`)", *programs) or _hosts()
@@ -146,6 +160,8 @@ _CHECKS: dict[str, Callable[[], str]] = {
     "horovod": _horovod,
     "hosts": _hosts,
     "slurm": _slurm,
+    "users": _users,
+    "arm_emulator": _arm_emulator,
     "simulator": lambda: _programs("install g++ 11 or newer", os.environ.get("CXX", "g++")),
     "mock_gpus": lambda: _file(MOCK_GPUS / "build/libmockgpu.so", "run `make mock-gpus`"),
     "mock_horovod": lambda: _file(

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 from harness.components import missing
+from packaging.requirements import Requirement
 from packaging.version import Version
 
 from hpc_dl import __version__
@@ -112,6 +113,18 @@ def test_only_one_tensorflow_is_asked_for() -> None:
     (together,) = re.findall(r"hpc_dl\[(.*)\]", section["all"])
     assert {"tensorflow", "tensorflow-cpu"} & set(together.split(",")) == {"tensorflow-cpu"}
     assert set(together.split(",")) < set(section)
+
+
+@pytest.mark.parametrize(("machine", "has_cuda"), [("x86_64", True), ("aarch64", False)])
+def test_cuda_libraries_come_only_with_wheels_that_use_them(machine: str, has_cuda: bool) -> None:
+    setup = configparser.ConfigParser()
+    setup.read(ROOT / "setup.cfg")
+    listed = setup["options.extras_require"]["tensorflow-cuda"].strip().splitlines()
+    where = {"platform_machine": machine, "sys_platform": "linux"}
+    chosen = [x for x in map(Requirement, listed) if not x.marker or x.marker.evaluate(where)]
+    (tensorflow,) = (x for x in chosen if x.name == "tensorflow")
+    assert ("and-cuda" in tensorflow.extras) == has_cuda
+    assert any(x.name == "torch" for x in chosen) == has_cuda
 
 
 def test_the_tests_versions_are_of_packages_that_are_installed() -> None:

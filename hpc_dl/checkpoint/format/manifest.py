@@ -9,7 +9,6 @@ import functools
 import itertools
 import json
 import math
-import shlex
 import socket
 import sys
 import zlib
@@ -25,6 +24,7 @@ from numpy.typing import NDArray
 from hpc_dl import __version__
 from hpc_dl.checkpoint.format.tensors import MALFORMED, check_shape, check_sizes, type_of
 from hpc_dl.checkpoint.format.tree import parse_structure
+from hpc_dl.core.run_identity import Author
 from hpc_dl.errors import CheckpointError
 from hpc_dl.observe.divergence import Divergence
 from hpc_dl.observe.provenance import git_commit, versions
@@ -375,7 +375,7 @@ def _pieces(
 
 
 def facts(hosts: Sequence[str] = ()) -> dict[str, Any]:
-    """Return a checkpoint's provenance: versions, git commit, command and hosts.
+    """Return a checkpoint's provenance: versions, git commit, redacted command and hosts.
 
     Args:
         hosts: The hosts of all ranks. Defaults to this host.
@@ -383,6 +383,6 @@ def facts(hosts: Sequence[str] = ()) -> dict[str, Any]:
     return {
         "versions": {"hpc_dl": __version__, **versions()},
         "commit": git_commit(sys.argv[0]) if sys.argv[0] else None,
-        "command": shlex.join(sys.argv),
+        "command": Author().with_command(sys.argv).command,
         "hosts": sorted(set(hosts)) or [socket.gethostname()],
     }

@@ -4,21 +4,32 @@ Ranks count as being on one node if they see the same local directory.
 """
 
 import itertools
+import logging
 import os
 import secrets
 import socket
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import xxhash
 
-from hpc_dl.checkpoint.format.files import make_folder, on_disk, remove_file, write_durably
+from hpc_dl.checkpoint.format.files import (
+    StorageError,
+    make_folder,
+    on_disk,
+    remove_file,
+    write_durably,
+)
 from hpc_dl.checkpoint.node_local.redundancy import check_installed, divide_into_sets, parse_scheme
 from hpc_dl.checkpoint.ranks.coordination import Ranks
 from hpc_dl.checkpoint.store import Store
+from hpc_dl.core.files import is_own_folder, make_private_folder, sync_folder
 from hpc_dl.core.launcher_env import real_path
-from hpc_dl.errors import OptionError
+from hpc_dl.errors import CheckpointError, OptionError
+
+log = logging.getLogger("hpc_dl.checkpoint")
 
 #: The prefix of a rank's marker file, which is followed by the rank and a token.
 _MARKER = "rank-"
@@ -66,10 +77,13 @@ def open_level(
         redundancy: The redundancy scheme; see `parse_scheme`.
         shared: The run's shared checkpoint directory.
 
+    Returns:
+        None without ``node_local``, or if another user is in the way on some node.
+
     Raises:
         OptionError: The scheme is unknown or needs more nodes, or hosts share the directory.
         MissingComponentError: The scheme needs a library that is not installed.
-        CheckpointError: A directory is not writable. All errors are raised on every rank.
+        CheckpointError: A disk has failed. All errors are raised on every rank.
     """
     scheme = parse_scheme(redundancy) if redundancy else None
     if node_local is None:
@@ -81,7 +95,9 @@ def open_level(
         return None
     if scheme is not None:
         check_installed(scheme.lost, ranks)
-    folder, nodes = find_nodes(Path(node_local), shared.root, ranks)
+    if (found := find_nodes(Path(node_local), shared.root, ranks)) is None:
+        return None
+    folder, nodes = found
     sets = divide_into_sets(len(nodes.ranks), scheme) if scheme else []
     store = Store(folder)
 
@@ -94,33 +110,73 @@ def open_level(
 
 
 def node_folder(shared: Path, node_local: Path) -> Path:
-    """Return the node-local directory of the run whose checkpoint directory is ``shared``."""
-    return node_local / f"hpc_dl-{xxhash.xxh3_64_hexdigest(real_path(shared).encode())}"
+    """Return the node-local directory of the run whose checkpoint directory is ``shared``.
+
+    Raises:
+        CheckpointError: Another user has taken its name.
+    """
+    folder = _of_this_user(node_local / _run_name(shared))
+    if os.path.lexists(folder) and not is_own_folder(folder):
+        raise CheckpointError(f"{folder} is not a directory of this user, so it is not used")
+    return folder
 
 
-def find_nodes(node_local: Path, shared: Path, ranks: Ranks) -> tuple[Path, Nodes]:
+def _run_name(shared: Path) -> str:
+    return f"hpc_dl-{xxhash.xxh3_64_hexdigest(real_path(shared).encode())}"
+
+
+def _of_this_user(folder: Path) -> Path:
+    """Add the user to a name, unless a release up to 0.5.0 has left this user's copies there."""
+    own = folder.with_name(f"{folder.name}-{os.geteuid()}")
+    return folder if is_own_folder(folder) and not is_own_folder(own) else own
+
+
+def _claim(folder: Path) -> str:
+    """Create a private node-local directory; return why this user may not, or ""."""
+
+    def make() -> None:
+        if is_own_folder(folder) and folder.lstat().st_mode & 0o077:
+            folder.chmod(0o700)  # Earlier releases followed the umask.
+        make_private_folder(folder)
+        sync_folder(folder.parent)
+
+    try:
+        make_folder(folder.parent)
+        on_disk("create the directory", folder, make)
+    except StorageError as error:
+        if not isinstance(error.__cause__, PermissionError):
+            raise
+        return f"{socket.gethostname()}: {error.__cause__}"
+    return ""
+
+
+def find_nodes(node_local: Path, shared: Path, ranks: Ranks) -> tuple[Path, Nodes] | None:
     """Return this run's node-local directory, and the ranks on each node. Collective.
 
     Args:
         node_local: The parent directory, created if necessary. It may differ between ranks.
         shared: The run's checkpoint directory, which distinguishes it from other runs.
 
+    Returns:
+        None, with a warning, if some node refuses this user a private directory.
+
     Raises:
-        CheckpointError: A directory is not writable. Raised on every rank.
+        CheckpointError: A disk has failed. Raised on every rank.
         OptionError: Several hosts share the directory. Raised on every rank.
     """
     what = f"opening {node_local}"
 
     def names() -> tuple[str, str]:
-        return node_folder(shared, node_local).name, secrets.token_hex(8)
+        return _run_name(shared), secrets.token_hex(8)
 
     name, token = ranks.run_on_all_ranks(what, names, lambda names: names[0])
-    folder = node_local / name
+    folder = _of_this_user(node_local / name)
     marker = folder / f"{_MARKER}{ranks.rank}.{token}"
 
-    def write_marker() -> None:
-        make_folder(folder)
-        write_durably(marker, [])
+    def write_marker() -> str:
+        if not (obstacle := _claim(folder)):
+            write_durably(marker, [])
+        return obstacle
 
     def lowest_rank() -> Any:
         found = []
@@ -132,7 +188,15 @@ def find_nodes(node_local: Path, shared: Path, ranks: Ranks) -> tuple[Path, Node
                 remove_file(path)
         return min(found), socket.gethostname()
 
-    ranks.run_on_all_ranks(what, write_marker)
+    if obstacle := ranks.run_on_all_ranks(what, write_marker, max):
+        if ranks.rank == 0:
+            log.warning(
+                "%s. Checkpoints are saved only to %s; choose another node_local", obstacle, shared
+            )
+        with suppress(CheckpointError, OSError):
+            if is_own_folder(folder):
+                remove_file(marker)
+        return None
     seen = ranks.run_on_all_ranks(what, lowest_rank)
     ranks.run_on_all_ranks(what, lambda: remove_file(marker))
     nodes: dict[int, list[int]] = {}

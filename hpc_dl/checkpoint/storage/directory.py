@@ -1,7 +1,10 @@
 """A run's checkpoint directory: its lock, its owner, and the facts that its manifests record."""
 
+import errno
+import logging
 import os
 import socket
+import tempfile
 import time
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -21,12 +24,14 @@ from hpc_dl.core.launcher_env import find_deadline, scheduled_job
 from hpc_dl.errors import CheckpointError
 from hpc_dl.observe import edits
 
+log = logging.getLogger("hpc_dl.checkpoint")
+
 
 class Inherited(NamedTuple):
     """The consequences of the newest checkpoint that a job has found in its directory."""
 
     refusal: str = ""
-    """The error for any save, if the checkpoints are those of another run."""
+    """The error for any save, if the checkpoints are another run's or are read-only."""
     step: int | None = None
     foreign_result: str = ""
     """The error for ending at that step, which would make another run's result this one's."""
@@ -50,6 +55,8 @@ class CheckpointDirectory:
         self.deadline: float | None = None
         """The job's time limit, as a Unix time."""
         self._node_local, self._owner = node_local, ""
+        self._read_only = ""
+        """The reason why this job cannot write to the directory, which it then does not lock."""
         # This runs git, so do it once: all ranks would wait for it at every reopening.
         self._facts = facts()
         self._provenance: dict[str, Any] = {}
@@ -76,43 +83,51 @@ class CheckpointDirectory:
         Raises:
             OptionError: The redundancy scheme is unknown or needs more nodes.
             MissingComponentError: The scheme needs a library that is not installed.
-            CheckpointError: The directory is not writable or is in use. Raised on every rank.
+            CheckpointError: The directory cannot be created or is in use. Raised on every rank.
         """
         ranks = ranks_of(comm)
 
-        def lock() -> tuple[str, str, float | None]:
-            if ranks.rank == 0 and self.lock is None:
+        def lock() -> tuple[str, str, float | None, str]:
+            if ranks.rank == 0 and not self.hosts:
+                self._read_only = _why_read_only(self.root)
+            if ranks.rank == 0 and self.lock is None and not self._read_only:
                 # If another rank of this job holds the lock, that rank has failed.
                 self.lock = Lock(self.root, *scheduled_job(), lost=self._owner)
             if ranks.rank == 0 and self.deadline is None:
                 self.deadline = find_deadline(time.time())
             token = "" if self.lock is None else self.lock.owner.token
-            return socket.gethostname(), token, self.deadline
+            return socket.gethostname(), token, self.deadline, self._read_only
 
         def merge(found: list[Any]) -> Any:
             # After a membership change, the job may have saved here, and need not look again.
             inherited = Inherited(self.inherited.refusal) if self.hosts else self._inspect()
-            hosts = sorted({host for host, _, _ in found})
+            hosts = sorted({host for host, *_ in found})
             return hosts, *found[0][1:], list(inherited), owner_facts()
 
         opened = ranks.run_on_all_ranks(f"opening {self.root}", lock, merge)
-        self.hosts, self._owner, self.deadline, inherited, owner = opened
+        self.hosts, self._owner, self.deadline, self._read_only, inherited, owner = opened
         self.inherited = Inherited(*inherited)
         self._owner_facts = owner
         store = Store(self.root, self.lock)
         redundancy = self._redundancy if redundant else None
-        level = open_level(self._node_local, redundancy, store, ranks)
+        # A restore from the nodes may have to write to the directory.
+        level = None if self._read_only else open_level(self._node_local, redundancy, store, ranks)
         self._provenance = self._facts | owner | {"hosts": self.hosts, GAP_KEY: 0}
         return Destination(store, ranks, self._provenance, level, Planner())
 
     def _inspect(self) -> Inherited:
         entries = Store(self.root).entries()
+        read_only = ""
+        if self._read_only:
+            problem = f"cannot write to {self.root} ({self._read_only})"
+            log.warning("%s, so its checkpoints can be restored, but none can be saved", problem)
+            read_only = f"{problem}; to train, copy it to a directory that you may write to"
         if not entries:
-            return Inherited()
+            return Inherited(read_only)
         newest, saved = entries[0], entries[0].manifest.facts
         refusal = check_owner(self.root, newest)
         foreign_result = edits.describe_foreign_result(self.root, saved, newest.manifest.created)
-        return Inherited(refusal, newest.step, foreign_result, recorded_gap(saved))
+        return Inherited(read_only or refusal, newest.step, foreign_result, recorded_gap(saved))
 
     def record_origin(self, step: int) -> None:
         """Let the next manifest name the run and the files that have trained ``step``."""
@@ -130,6 +145,19 @@ class CheckpointDirectory:
         self._provenance[GAP_KEY] = round(seconds)
 
     def check_writable(self) -> None:
-        """Raise a `CheckpointError` if the checkpoints are another run's, and may only be read."""
+        """Raise a `CheckpointError` if the checkpoints may only be read."""
         if self.inherited.refusal:
             raise CheckpointError(self.inherited.refusal)
+
+
+def _why_read_only(root: Path) -> str:
+    """Return why this user cannot write to an existing directory, or "".
+
+    It tries, because ``os.access`` can be wrong on network file systems.
+    """
+    try:
+        tempfile.TemporaryFile(dir=root).close()
+    except OSError as error:
+        if error.errno in (errno.EACCES, errno.EPERM, errno.EROFS):  # The lock reports the others.
+            return os.strerror(error.errno)
+    return ""

@@ -97,8 +97,7 @@ class Lock:
         Raises:
             CheckpointError: Another job took over after this job's heartbeats stopped.
         """
-        with suppress(OSError):
-            touch(self._path)
+        self._beat()
         latest = _latest(self._root)
         if not latest.is_of(self.owner):
             raise CheckpointError(
@@ -129,8 +128,12 @@ class Lock:
 
     def _send_heartbeats(self) -> None:
         while not self._released.wait(self._heartbeat):
-            with suppress(OSError):  # `check` reports it
-                touch(self._path)
+            self._beat()
+
+    def _beat(self) -> None:
+        with suppress(OSError):  # `check` reports a lost lock.
+            touch(self._path)
+            touch(self._path.parent)  # The umask may hide the file from other users.
 
     def __enter__(self) -> Self:
         return self
@@ -167,15 +170,17 @@ class Owner(NamedTuple):
     @classmethod
     def this(cls, job: str = "", restart: int = 0) -> "Owner":
         """Describe this process."""
-        uid = os.getuid()
-        user = str(uid)
-        with suppress(KeyError):
-            user = pwd.getpwuid(uid).pw_name
+        user = _user_name(os.getuid())
         now = datetime.now(UTC).isoformat(timespec="seconds")
         pid, machine = os.getpid(), _machine_id()
         started = "" if (ticks := start_time(pid)) is None else str(ticks)
         token = secrets.token_hex(8)
         return cls(socket.gethostname(), machine, pid, started, user, job, restart, now, token)
+
+    @classmethod
+    def unknown(cls, uid: int, number: int) -> "Owner":
+        """Describe the owner of a lock that this user may not read."""
+        return cls("", "", 0, "", _user_name(uid), "", 0, "", f"lock.{number}")
 
     @classmethod
     def decode(cls, text: bytes) -> "Owner | None":
@@ -199,6 +204,8 @@ class Owner(NamedTuple):
         return None
 
     def __str__(self) -> str:
+        if not self.pid:
+            return f"a process of user {self.user}"
         job = f", job {self.job}" if self.job else ""
         return f"process {self.pid} on {self.host} (user {self.user}{job}, since {self.since})"
 
@@ -229,7 +236,7 @@ def _acquire(root: Path, owner: Owner, lease: float, lost: str) -> Path:
     make_folder(root)
     while True:
         number = _latest_abandoned(root, owner, lease, lost)
-        remove_file(root / RESERVE)
+        _remove_leftover(remove_file, root / RESERVE)
         path, candidate = root / f"lock.{number + 1}", root / f"lock-{owner.token}"
         try:
             make_folder(candidate)
@@ -243,8 +250,17 @@ def _acquire(root: Path, owner: Owner, lease: float, lost: str) -> Path:
             break
     for old in on_disk("read", root, lambda: list(root.glob("lock[.-]*"))):
         if old != path:
-            remove_folder(old)
+            _remove_leftover(remove_folder, old)  # Only the highest number counts.
     return path
+
+
+def _remove_leftover(remove: Callable[[Path], object], path: Path) -> None:
+    """Remove what an earlier owner has left, unless only that user may."""
+    try:
+        remove(path)
+    except CheckpointError as error:
+        if not isinstance(error.__cause__, PermissionError):
+            raise
 
 
 def _latest_abandoned(root: Path, new: Owner, lease: float, lost: str) -> int:
@@ -328,6 +344,10 @@ def _latest(root: Path) -> LockState:
             except FileNotFoundError:  # lost in a power cut, or removed by a new owner
                 if _highest_number(root) == number:
                     return LockState(number)
+            except PermissionError:
+                with suppress(FileNotFoundError):
+                    status = os.stat(root / f"lock.{number}")
+                    return LockState(number, Owner.unknown(status.st_uid, number), status.st_mtime)
 
     return on_disk("read", root, read)
 
@@ -335,6 +355,13 @@ def _latest(root: Path) -> LockState:
 def _highest_number(root: Path) -> int:
     matches = (_FOLDER.fullmatch(name) for name in os.listdir(root))
     return max((int(match[1]) for match in matches if match), default=0)
+
+
+def _user_name(uid: int) -> str:
+    try:
+        return pwd.getpwuid(uid).pw_name
+    except KeyError:
+        return str(uid)
 
 
 def _machine_id() -> str:

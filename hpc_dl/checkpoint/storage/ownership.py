@@ -1,5 +1,6 @@
 """Keep the checkpoints of different runs, and of the tasks of a sweep, apart."""
 
+import ast
 import logging
 import os
 import shlex
@@ -13,10 +14,13 @@ from hpc_dl.checkpoint.ranks.coordination import RanksOverCollectives
 from hpc_dl.checkpoint.store import Entry, Store
 from hpc_dl.comm import Communicator
 from hpc_dl.core.launcher_env import real_path
+from hpc_dl.core.redaction import redact_words
 from hpc_dl.core.run_identity import (
+    AUTHOR_FACTS,
     Author,
     current_author,
     describe_refusal,
+    has_same_words,
     may_continue,
     may_load,
 )
@@ -31,7 +35,7 @@ log = logging.getLogger("hpc_dl.checkpoint")
 #: The entry of a checkpoint's facts that holds the `_hydra_trial`.
 _TRIAL_KEY = "trial"
 #: The entries of a checkpoint's facts that say who has trained its weights, with what, and when.
-AUTHOR_KEYS = (*Author._fields, "task", "commit", SOURCES_KEY, _TRIAL_KEY, TRAINED_KEY)
+AUTHOR_KEYS = (*AUTHOR_FACTS, "task", "commit", SOURCES_KEY, _TRIAL_KEY, TRAINED_KEY)
 
 
 class Origin(NamedTuple):
@@ -47,6 +51,10 @@ class Origin(NamedTuple):
     def of(cls, step: int, facts: Mapping[str, Any], saved_at: str) -> "Origin":
         """Describe a checkpoint that has just been loaded."""
         own = {key: facts[key] for key in AUTHOR_KEYS if key in facts}
+        # Earlier releases stored secrets, which must not pass into a new checkpoint.
+        own |= {key: value for key, value in Author.from_facts(facts).facts().items() if value}
+        if isinstance(trial := own.get(_TRIAL_KEY), dict):
+            own[_TRIAL_KEY] = trial | {"overrides": _redact_overrides(str(trial.get("overrides")))}
         return cls(step, {TRAINED_KEY: saved_at} | own, observed.steps)
 
     def is_origin_of(self, step: int) -> bool:
@@ -58,7 +66,7 @@ class Origin(NamedTuple):
 def owner_facts() -> dict[str, object]:
     """Return the entries of a manifest that identify this run, its task and its files."""
     task = current_task()
-    facts = {**current_author()._asdict(), "task": task and task.name}
+    facts = {**current_author().facts(), "task": task and task.name}
     facts[SOURCES_KEY] = source_checksums()
     facts[_TRIAL_KEY] = _hydra_trial()
     return {name: value for name, value in facts.items() if value}
@@ -68,7 +76,7 @@ def log_other_owner(entry: Entry) -> None:
     """Log whose checkpoint this run continues from, unless it is its own, and any edits since."""
     author, this = Author.from_facts(entry.manifest.facts), current_author()
     is_same_run = (author.run, author.run_id) == (this.run, this.run_id)
-    if not is_same_run or (not this.run and author.command and author.words != this.words):
+    if not is_same_run or (not this.run and author.command and not has_same_words(author, this)):
         log.warning("continuing from %s, which was saved by %s", entry.folder, author)
     _warn_of_other_trial(entry)
     note_resume(entry.folder, entry.manifest.facts, entry.manifest.created)
@@ -83,7 +91,16 @@ def _hydra_trial() -> dict[str, str] | None:
     if "num" not in config.job:  # A single run has no number.
         return None
     # Unlike reading the items, `str` resolves no interpolations, which may fail.
-    return {"number": str(config.job.num), "overrides": str(config.overrides.task)}
+    overrides = str(config.overrides.task)
+    return {"number": str(config.job.num), "overrides": _redact_overrides(overrides)}
+
+
+def _redact_overrides(overrides: str) -> str:
+    """Hide the secrets in the text of a list of Hydra's overrides."""
+    try:
+        return str(redact_words(ast.literal_eval(overrides)))
+    except (SyntaxError, TypeError, ValueError):
+        return ""
 
 
 def _warn_of_other_trial(entry: Entry) -> None:
@@ -91,14 +108,15 @@ def _warn_of_other_trial(entry: Entry) -> None:
     if not isinstance(saved, dict) or (this := _hydra_trial()) is None:
         return
     # A trial gets another number if the grid is extended, and other overrides if its training is.
-    if saved.get("number") != this["number"] and saved.get("overrides") != this["overrides"]:
+    overrides = _redact_overrides(str(saved.get("overrides")))
+    if saved.get("number") != this["number"] and overrides != this["overrides"]:
         log.warning(
             "the trial %s of Hydra's --multirun continues from %s, which the trial %s has saved. "
             "To train each from the start, put ${hydra:job.override_dirname} into the name of the "
             "checkpoint directory, or use `hpc-dl sweep --hydra`",
             this["overrides"],
             entry.folder,
-            saved.get("overrides"),
+            overrides,
         )
 
 
@@ -170,17 +188,18 @@ def _has_settings(entry: Entry, task: SweepTask) -> bool:
     facts = entry.manifest.facts
     if not task.settings:  # The tasks of a plain job array all have the same command.
         return facts.get("task") in (None, task.name)
-    return facts.get("task") == task.name or set(task.settings.split()) <= _command(entry)
+    author = Author.from_facts(facts)
+    if facts.get("task") == task.name or has_same_words(author, current_author()):
+        return True
+    return set(task.settings.split()) <= _words(author.words)
 
 
 def _differs_only_in_settings(entry: Entry, task: SweepTask) -> bool:
     """Return whether a checkpoint was saved by this task's command, apart from the grid."""
     names = {word.partition("=")[0] for word in task.settings.split()}
-    return all(word.partition("=")[0] in names for word in _command(entry) ^ _words(sys.argv))
-
-
-def _command(entry: Entry) -> set[str]:
-    return _words(shlex.split(entry.manifest.facts.get("command", "")))
+    saved = _words(shlex.split(Author.from_facts(entry.manifest.facts).command))
+    this = _words(shlex.split(current_author().command))
+    return all(word.partition("=")[0] in names for word in saved ^ this)
 
 
 def _words(arguments: Iterable[str]) -> set[str]:

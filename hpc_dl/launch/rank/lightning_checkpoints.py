@@ -41,7 +41,7 @@ this_run = cache(current_author)
 
 def owner_facts(is_rank_0: bool) -> dict[str, object]:
     """Return the entry `KEY` of a new checkpoint. Only rank 0 reads the script's files for it."""
-    return {**this_run()._asdict(), SOURCES_KEY: source_checksums() if is_rank_0 else {}}
+    return {**this_run().facts(), SOURCES_KEY: source_checksums() if is_rank_0 else {}}
 
 
 def reserve(folder: Path) -> Path:
@@ -55,7 +55,7 @@ def reserve(folder: Path) -> Path:
         with suppress(FileExistsError):
             retry(lambda: mark.touch(exist_ok=False), mark)  # noqa: B023
             break
-    retry(lambda: replace_file(mark, [json.dumps(this_run()._asdict()).encode()]), mark)
+    retry(lambda: replace_file(mark, [json.dumps(this_run().facts()).encode()]), mark)
     return folder / f"hpc_ckpt_{number}.ckpt"
 
 
@@ -64,7 +64,7 @@ def newest(folder: Path) -> Path | None:
     ranked = [
         (author is not None and is_own(author, this_run()), author is not None, number, path)
         for number, (path, author) in _find(folder).items()
-        if author is None or may_continue(path, author, this_run())
+        if not _is_closed(path) and (author is None or may_continue(path, author, this_run()))
     ]
     return max(ranked)[-1] if ranked else None
 
@@ -72,6 +72,8 @@ def newest(folder: Path) -> Path | None:
 def retire(folder: Path, with_unmarked: bool) -> None:
     """Rename the requeue checkpoints that this run would load, and leave those of other runs."""
     for number, (path, author) in _find(folder).items():
+        if _is_closed(path):
+            continue
         if with_unmarked if author is None else may_continue(path, author, this_run()):
             with suppress(FileNotFoundError):
                 path.replace(folder / f"used_requeue_{number}.ckpt")
@@ -117,6 +119,13 @@ def _find(folder: Path) -> dict[int, tuple[Path, Author | None]]:
                 facts = read_object(_mark(folder, int(match[1])))
                 found[int(match[1])] = folder / name, Author.from_facts(facts) if facts else None
     return found
+
+
+def _is_closed(path: Path) -> bool:
+    """Return whether a checkpoint is the private file of another user, as its mark then is."""
+    with suppress(OSError):
+        return not os.access(path, os.R_OK) and path.stat().st_uid != os.geteuid()
+    return False
 
 
 def _mark(folder: Path, number: int) -> Path:

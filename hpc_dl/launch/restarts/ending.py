@@ -2,11 +2,10 @@
 
 import json
 import os
-import tempfile
 from contextlib import suppress
 from typing import NamedTuple, Optional
 
-from hpc_dl.core.run_files import ENDING, NODES, OUTCOME
+from hpc_dl.core.run_files import ENDING, NODES, OUTCOME, record_or_summary, summary_of
 from hpc_dl.launch.restarts.files import read_lines, read_text
 
 #: The states of an `Ending`.
@@ -48,11 +47,38 @@ class Ending(NamedTuple):
 
 def write_ending(run: str, ending: Ending) -> None:
     """Replace a run's `Ending`. The file is private, because errors may quote secrets."""
-    descriptor, temporary = tempfile.mkstemp(prefix=f".{ENDING}.", dir=run)
+    path = os.path.join(run, ENDING)
+    _replace(path, ending, 0o600)
+    message = ""
+    if ending.state == FAILED:
+        message = summarize_failure(ending.cause or ERROR, ending.rank, ending.node)
+    elif ending.message.startswith("saved"):
+        message = "saved a checkpoint and stopped"
+    try:
+        _replace(summary_of(path), ending._replace(message=message), 0o666)
+    except OSError:  # It is better to have no summary than that of an earlier start.
+        with suppress(OSError):
+            os.remove(summary_of(path))
+
+
+def summarize_failure(cause: str, rank: Optional[int], node: str) -> str:
+    """Describe a failure to other users, without its message.
+
+    >>> summarize_failure(HANG, 3, "n1")
+    "hang in rank 3 on n1; only the run's owner can read the message"
+    """
+    place = ("" if rank is None else f" in rank {rank}") + (f" on {node}" if node else "")
+    return f"{cause}{place}; only the run's owner can read the message"
+
+
+def _replace(path: str, ending: Ending, mode: int) -> None:
+    folder, name = os.path.split(path)
+    temporary = os.path.join(folder, f".{name}.{os.urandom(8).hex()}")
+    descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
     try:
         with open(descriptor, "w") as file:
             file.write(json.dumps(ending._asdict()) + "\n")
-        os.replace(temporary, os.path.join(run, ENDING))
+        os.replace(temporary, path)
     except OSError:
         os.remove(temporary)
         raise
@@ -62,7 +88,7 @@ def read_ending(run: str) -> Optional[Ending]:
     """Return how a run's last start has ended, or None if it is running or has left no record."""
     if os.path.exists(os.path.join(run, "slurm", NODES)):
         return None  # The supervisor has not judged this start.
-    for values in read_lines(os.path.join(run, ENDING)):
+    for values in read_lines(record_or_summary(os.path.join(run, ENDING))):
         with suppress(KeyError, TypeError, ValueError):
             code = int(values["code"])
             # Earlier releases stored only the code and the message.
@@ -79,6 +105,6 @@ def read_ending(run: str) -> Optional[Ending]:
 
 def forget_ending(run: str) -> None:
     """Remove the record of a run's last start, so that even a finished run can start again."""
-    for name in (ENDING, f"slurm/{OUTCOME}"):
+    for name in (ENDING, summary_of(ENDING), f"slurm/{OUTCOME}"):
         with suppress(FileNotFoundError):
             os.remove(os.path.join(run, name))

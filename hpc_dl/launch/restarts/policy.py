@@ -6,9 +6,16 @@ import time
 from contextlib import suppress
 from typing import Mapping, NamedTuple, Optional
 
-from hpc_dl.core.run_files import RESTARTS
+from hpc_dl.core.run_files import RESTARTS, summary_of
 from hpc_dl.launch.restarts.diagnosis import Failure, describe_exclusions
-from hpc_dl.launch.restarts.ending import FAILED, LAUNCH_FAILURE, NODE_FAILURE, RECOVERABLE, Ending
+from hpc_dl.launch.restarts.ending import (
+    FAILED,
+    LAUNCH_FAILURE,
+    NODE_FAILURE,
+    RECOVERABLE,
+    Ending,
+    summarize_failure,
+)
 
 #: The actions of `decide`: end the job, requeue it, or rerun its script in the same allocation.
 END, REQUEUE, RESTART = "end", "requeue", "restart"
@@ -107,8 +114,14 @@ def record_restart(run: str, failure: Failure, action: str, excluded: Mapping[st
     """Append an entry to the file that `hpc_dl.health.restarts` reads."""
     entry = dict(failure._asdict(), time=time.time(), action=action, excluded=excluded)
     del entry["faulty"]
+    path = os.path.join(run, RESTARTS)
+    _append(path, entry, 0o600)  # The file is private, because errors may quote secrets.
+    message = summarize_failure(failure.cause, failure.rank, failure.node)
+    _append(summary_of(path), dict(entry, message=message, excluded={}), 0o666)
+
+
+def _append(path: str, entry: Mapping[str, object], mode: int) -> None:
     with suppress(OSError):  # A full disk must not prevent a restart.
-        # The file is private, because errors may quote secrets.
         flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND
-        with open(os.open(os.path.join(run, RESTARTS), flags, 0o600), "w") as file:
+        with open(os.open(path, flags, mode), "w") as file:
             file.write(json.dumps(entry) + "\n")

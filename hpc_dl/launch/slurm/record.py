@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 
 from hpc_dl.core.files import replace_file
 from hpc_dl.core.programs import git
-from hpc_dl.core.run_files import EXCLUDED, SLOW
+from hpc_dl.core.run_files import EXCLUDED, SLOW, record_or_summary, summary_of
 from hpc_dl.core.run_identity import SUBMIT as SUBMIT
 from hpc_dl.errors import DataError, OptionError
 from hpc_dl.launch.restarts.ending import Ending, read_ending
@@ -63,12 +63,21 @@ class Record:
     run_id: str = ""
 
     def write(self, run: Path) -> None:
-        """Replace the ``submit.json`` of a run directory atomically."""
+        """Replace the ``submit.json`` of a run directory atomically, and its summary."""
         values = asdict(self) | {"submitted": datetime.now(UTC).isoformat(timespec="seconds")}
         try:
             write_private(run / SUBMIT, json.dumps(values, indent=2) + "\n")
         except OSError as error:
             raise DataError(f"{run / SUBMIT} cannot be written ({error.strerror})") from error
+        # The summary has only what finds the jobs, because a secret can be in any argument.
+        settings = {"job_id": self.settings.get("job_id")}
+        summary = json.dumps(asdict(Record(self.jobs, (), "", self.template, settings)), indent=2)
+        path = Path(summary_of(str(run / SUBMIT)))
+        try:
+            replace_file(path, [summary.encode(), b"\n"], several_writers=True)
+        except OSError:  # It is better to have no summary than that of an earlier job.
+            with suppress(OSError):
+                path.unlink()
 
 
 def task_arguments(task: Mapping[str, str]) -> list[str]:
@@ -94,9 +103,18 @@ def read(run: Path) -> Record:
 
     Raises:
         OptionError: The run was never submitted.
-        DataError: Its ``submit.json`` is corrupt.
+        DataError: Its ``submit.json`` is corrupt, or belongs to another user.
     """
-    path = run / SUBMIT
+    return _read(run, run / SUBMIT)
+
+
+def read_summary(run: Path) -> Record:
+    """Read a submission like `read`. Another user gets only its jobs and its template."""
+    path = Path(record_or_summary(str(run / SUBMIT)))
+    return _read(run, path if os.path.exists(path) else run / SUBMIT)
+
+
+def _read(run: Path, path: Path) -> Record:
     try:
         values = json.loads(path.read_text())
         values["jobs"], values["command"] = tuple(values["jobs"]), tuple(values["command"])
@@ -110,6 +128,11 @@ def read(run: Path) -> Record:
         raise OptionError(
             f"{run} holds no {SUBMIT}; pass a run directory from `hpc-dl submit`, or a job ID"
         ) from None
+    except PermissionError as error:
+        raise DataError(
+            f"{path} cannot be read: it may hold secrets, so it is private; ask the run's owner "
+            "to run this command"
+        ) from error
     except (OSError, ValueError, KeyError, TypeError, RecursionError) as error:
         raise DataError(f"{path} cannot be read: {error}") from error
 
@@ -117,7 +140,7 @@ def read(run: Path) -> Record:
 def resume_command(run: Path) -> str:
     """Return the command that continues a run whose job has ended."""
     quoted = shlex.quote(str(run))
-    if read(run).template == OWN_SCRIPT:
+    if read_summary(run).template == OWN_SCRIPT:
         return f"HPC_DL_RUN_DIR={quoted} sbatch SCRIPT"
     return f"hpc-dl resume {quoted}"
 

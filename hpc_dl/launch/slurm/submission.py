@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from hpc_dl.core.launcher_env import SNAPSHOT
-from hpc_dl.core.run_files import ENDING, OUTCOME
+from hpc_dl.core.run_files import ENDING, OUTCOME, summary_of
 from hpc_dl.errors import DataError, HpcDlError, LaunchError, NoAnswerError, OptionError
 from hpc_dl.launch.driver.mpirun import start_environment
 from hpc_dl.launch.restarts.ending import FINISHED
@@ -270,7 +270,7 @@ def submit(submission: Submission) -> Record:
             identity = _take_over(run, earlier, changes).run_id
             storage.retire(run)
         # With a history, the ranks would continue the earlier run.
-        changes.remove("slurm/history", ENDING, GROW_SCRIPT, record.ENVIRONMENT)
+        changes.remove("slurm/history", ENDING, summary_of(ENDING), GROW_SCRIPT, record.ENVIRONMENT)
         environment = record.describe_environment(submission.work.folder)
         (run / record.ENVIRONMENT).write_text(environment, "utf-8", "replace")
         variables.write(changes.replace(variables.FILE), variables.select(environ))
@@ -353,7 +353,7 @@ def resume(
         for folder in tasks if saved.template == "array" else [run]:
             # The supervisor has nothing to do for a run or task that has finished.
             if continues or record.outcome(folder) != FINISHED:
-                names = (ENDING, f"slurm/{OUTCOME}")
+                names = (ENDING, summary_of(ENDING), f"slurm/{OUTCOME}")
                 changes.remove(*(folder.relative_to(run) / name for name in names))
         # Earlier releases have recorded hostnames, and the site may have removed a node since.
         cluster = jobs.split_cluster(saved.jobs[-1])[1] if saved.jobs else ()

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import NoReturn
 
 from hpc_dl.core.launcher_env import HANG_TIMEOUT
+from hpc_dl.core.redaction import redact_command
 from hpc_dl.errors import DataError, OptionError
 from hpc_dl.launch.processes import die_with_parent
 from hpc_dl.launch.restarts.ending import SIGNAL, forget_ending
@@ -181,7 +182,7 @@ def _describe_command(command: Sequence[str], run: Path, environ: Mapping[str, s
             "it, so its own srun may fail, or put all ranks on those cores; add "
             '`unset "${!SLURM_CPU_BIND@}"` to the batch script'
         )
-    supervisor.write(f"running `{shlex.join(command)}`; the run directory is {run}")
+    supervisor.write(f"running `{redact_command(command)}`; the run directory is {run}")
 
 
 def _write_scripts(command: Sequence[str], run: Path) -> None:

@@ -56,8 +56,8 @@ def last_checkpoint(output_dir: str | os.PathLike[str]) -> str | None:
 
 def mark_owner(checkpoint: Path, longest_gap: float = 0.0) -> None:
     """Record this run in a checkpoint that the Trainer has just written. Call it on rank 0."""
-    facts = current_author()._asdict()
-    facts |= {SOURCES_KEY: source_checksums(), GAP_KEY: round(longest_gap)}
+    facts: dict[str, object] = {SOURCES_KEY: source_checksums(), GAP_KEY: round(longest_gap)}
+    facts |= current_author().facts()
     try:
         write_durably(checkpoint / _AUTHOR, [json.dumps(facts).encode()])
     except CheckpointError as error:  # The Trainer's own files suffice to continue.

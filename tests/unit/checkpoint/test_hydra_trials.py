@@ -33,3 +33,13 @@ def test_the_other_trial_is_named(job, overrides, warns, tmp_path, monkeypatch, 
     with Checkpointer(tmp_path).track(values={"best": 0}) as checkpoint:
         assert checkpoint.restore() == 1
     assert ("the trial ['lr=1'] has saved" in caplog.text) == warns
+
+
+def test_a_manifest_hides_the_secrets_among_the_overrides(tmp_path, monkeypatch):
+    config = Namespace(job=Namespace(num=0), overrides=Namespace(task=["lr=1", "hub_token=s3cr3t"]))
+    module = Namespace(HydraConfig=Namespace(initialized=lambda: True, get=lambda: config))
+    monkeypatch.setitem(sys.modules, "hydra.core.hydra_config", module)
+    with Checkpointer(tmp_path).track(values={"best": 1}) as checkpoint:
+        checkpoint.save(1)
+    (manifest,) = tmp_path.glob("step-*/manifest.json")
+    assert "['lr=1', 'hub_token=(hidden)']" in manifest.read_text()

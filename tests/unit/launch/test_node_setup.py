@@ -76,6 +76,22 @@ def test_a_cache_that_others_could_write_to_is_not_used(kind, cache):
     assert environ == {}
 
 
+@pytest.mark.parametrize("is_taken", [False, True])
+def test_the_cache_of_the_amd_preset_is_private(is_taken, tmp_path, monkeypatch):
+    preset = Path(worker.__file__).parents[2] / "slurm/presets/amd.toml"
+    assert f'"{worker.PRESET_CACHE}$SLURM_JOB_ID"' in preset.read_text()
+    monkeypatch.setattr(worker, "PRESET_CACHE", f"{tmp_path}/miopen-")
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    named = tmp_path / "miopen-7"
+    if is_taken:
+        named.symlink_to(tmp_path)
+    environ = {"SLURM_JOB_ID": "7", "MIOPEN_USER_DB_PATH": str(named), "TRITON_HOME": "/mine"}
+    worker.claim_preset_cache(environ)
+    used = Path(environ["MIOPEN_USER_DB_PATH"])
+    assert (used != named, used.lstat().st_mode & 0o777) == (is_taken, 0o700)
+    assert environ["TRITON_HOME"] == "/mine"
+
+
 def environment(rank, size):
     return {
         LAUNCH_HOSTS: ",".join(f"nid{node:06}:8" for node in range(size // 8)),

@@ -1,0 +1,82 @@
+"""Slurm jobs of an ordinary user, as a colleague sees them."""
+
+import json
+import re
+import shutil
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from slurm_cluster import ROOT, Cluster
+from users import Users
+
+pytestmark = [pytest.mark.system, pytest.mark.needs("slurm", "users")]
+
+SECRET = "hf_s3cr3t"
+
+
+class UsersCluster(Cluster):
+    """A cluster whose nodes know the users, and let them run Python."""
+
+    def __init__(self, users: Users) -> None:
+        self.users = users
+        (users.folder / "slurm").mkdir()
+        (users.folder / "slurm").chmod(0o755)
+        super().__init__(users.folder / "slurm", rough=1)
+
+    def _configure(self) -> None:
+        super()._configure()
+        for folder in self.folder.glob("tmp-*"):
+            folder.chmod(0o1777)
+
+    def _start(self, name: str, *command: str) -> None:
+        super()._start(name, *self.users.in_namespace(), *command)
+
+    def run_as(self, user: str, *command: object, code: int = 0) -> str:
+        """Run a command on the login node."""
+        programs = Path(str(shutil.which("sbatch"))).parent
+        with_slurm = ("sh", "-c", f'PATH="$PATH:{programs}"; exec "$@"', "sh", *command)
+        configuration = self.environment["SLURM_CONF"]
+        return self.users.run(user, *with_slurm, code=code, SLURM_CONF=configuration)
+
+    def status(self, user: str, run: str) -> dict:
+        (found,) = json.loads(self.run_as(user, "hpc-dl", "status", "--json", run))
+        return found
+
+
+@pytest.fixture(scope="module")
+def site() -> Iterator[UsersCluster]:
+    # The path of munge's socket must be short.
+    with (
+        tempfile.TemporaryDirectory(prefix="hpc-dl-users-") as folder,
+        UsersCluster(Users(Path(folder))) as cluster,
+    ):
+        yield cluster
+
+
+@pytest.mark.needs("torch")
+def test_the_batch_script_of_the_readme(site: UsersCluster) -> None:
+    script = re.findall(r"```python\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)[0]
+    site.users.write("train.py", script)
+    options = ("--wait", "--parsable", "--ntasks-per-node=1", "--cpus-per-task=1")
+    batch = (ROOT / "slurm/srun.sbatch", "--hub_token", SECRET)
+    job = site.run_as("alice", "sbatch", *options, *batch).strip()
+    assert site.status("bob", job)["state"] == "finished"
+    assert list(site.users.project.glob("checkpoints/step-000000100.*/manifest.json"))
+    assert "--hub_token (hidden)" in site.run_as("bob", "hpc-dl", "logs", job)
+    assert site.users.readable_with("bob", SECRET) == []
+
+
+def test_a_colleague_sees_that_a_submitted_run_has_failed(site: UsersCluster) -> None:
+    site.users.write("fail.py", "raise SystemExit(3)")
+    options = ("--wait", "--run-dir=run", "--set=preflight=false", f"--set=environment.A={SECRET}")
+    site.run_as("alice", "hpc-dl", "submit", "fail.py", *options, "--", SECRET, code=3)
+    own = site.status("alice", "run")
+    seen = site.status("bob", "run")
+    assert (own["state"], own["code"]) == ("failed", 3)
+    assert seen == own
+    assert site.users.readable_with("bob", SECRET) == []
+    assert "ask the run's owner" in site.run_as("bob", "hpc-dl", "resume", "run", code=1)
+    report = site.run_as("bob", "hpc-dl", "report", "run", "-o", "../bob/report.html")
+    assert report.startswith("failed")
