@@ -5,10 +5,13 @@ import os
 import re
 import shutil
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 from users import GROUP, ROOT, UIDS, Users
+
+from hpc_dl.core.run_identity import Author, current_author, is_same_command
 
 pytestmark = [pytest.mark.system, pytest.mark.needs("users")]
 
@@ -71,7 +74,8 @@ def test_an_ordinary_user_follows_the_readme(users: Users) -> None:
     users.run("alice", "test", "-w", ROOT / "hpc_dl", code=1)
     demo = ("hpc-dl", "launch", "-n", 2, ROOT / "jobs/digits.py", "--epochs", 1)
     users.run("alice", *demo)
-    assert status(users, "bob")["state"] == "finished"
+    (summary,) = users.project.glob("runs/*/summary.json")
+    assert status(users, "bob", str(summary.parent))["state"] == "finished"
 
     script = re.findall(r"```python\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)[0]
     users.write("train.py", script)
@@ -206,6 +210,23 @@ def test_a_run_of_0_5_0_is_continued_only_by_its_command(users: Users, release: 
     ]
 
 
+@pytest.mark.needs("torch", "transformers")
+def test_the_marks_of_the_trainers_hide_secrets(tmp_path: Path, monkeypatch) -> None:
+    from hpc_dl.launch.rank import lightning_checkpoints
+    from hpc_dl.torch.transformers.checkpoints import mark_owner
+
+    monkeypatch.setattr(sys, "argv", ["train.py", "--hub_token", SECRET])
+    monkeypatch.setattr(lightning_checkpoints, "this_run", current_author)
+    mark_owner(tmp_path)
+    lightning_checkpoints.reserve(tmp_path)
+    marks = [json.loads(path.read_text()) for path in tmp_path.iterdir()]
+    assert len(marks) == 2
+    for mark in (*marks, lightning_checkpoints.owner_facts(is_rank_0=False)):
+        assert SECRET not in json.dumps(mark)
+        assert mark["command"] == "train.py --hub_token (hidden)"
+        assert is_same_command(Author.from_facts(mark), current_author())
+
+
 @pytest.mark.needs("mpirun")
 def test_a_colleague_sees_that_a_launch_has_failed_but_no_secret(users: Users) -> None:
     launch = ("hpc-dl", "launch", "-n", 2, "--run-dir=runs/a", "train.py", "--hub_token", SECRET)
@@ -215,7 +236,7 @@ def test_a_colleague_sees_that_a_launch_has_failed_but_no_secret(users: Users) -
     seen = status(users, "bob")
     assert SECRET in own["said"]
     assert (seen["state"], seen["code"]) == (own["state"], own["code"]) == ("failed", 1)
-    assert seen["said"].startswith("error in rank")
+    assert seen["said"].endswith("only the run's owner can read the message")
     report = users.run("bob", "hpc-dl", "report", "runs/a", "-o", "../bob/report.html")
     assert report.startswith("failed")
     assert users.readable_with("bob", SECRET) == []
