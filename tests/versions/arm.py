@@ -14,6 +14,12 @@ from stacks import ROOT, TEST_PACKAGES
 
 #: The last torch whose wheel for aarch64 on PyPI comes without gigabytes of CUDA libraries.
 TORCH = "torch==2.10.0"
+_DEBIAN = (
+    "qemu-user-static",
+    "libc6-arm64-cross",
+    "libstdc++6-arm64-cross",
+    "libgcc-s1-arm64-cross",
+)
 #: Without these, ``MPI_Init`` hangs between the host's mpirun and the emulated ranks.
 _MPI = {
     "PMIX_MCA_gds": "hash",
@@ -43,7 +49,7 @@ class EmulatedInstallation:
             return
         shutil.rmtree(self.folder, ignore_errors=True)
         self._debian.mkdir(parents=True)
-        _on_host("apt-get", "download", "qemu-user-static", "libc6-arm64-cross", cwd=self._debian)
+        _on_host("apt-get", "download", *_DEBIAN, cwd=self._debian)
         for package in list(self._debian.glob("*.deb")):
             _on_host("dpkg", "-x", package, self._debian)
         conda = ("--platform=linux-aarch64", "--no-pyc", "--override-channels", "-c", "conda-forge")

@@ -10,7 +10,6 @@ from contextlib import suppress
 from pathlib import Path
 
 from hpc_dl.core import resources
-from hpc_dl.core.files import make_private_folder
 from hpc_dl.launch.staging.listing import size_text
 
 #: The node-local directory that the site profile names.
@@ -65,10 +64,12 @@ class Disk:
             raise OSError(f"{self._base} is a network file system ({kind}); {_HINT}")
         for job in set(ended).intersection(self.other_jobs()):
             remove(self._base / (self._prefix + job))
-        try:
-            make_private_folder(self.folder)
-        except PermissionError as error:
-            raise OSError(f"{error}; {_HINT}") from error
+        with suppress(FileExistsError):
+            self.folder.mkdir(0o700)
+        if not _is_own(self.folder):  # In /tmp, any user may have created it.
+            raise OSError(
+                f"{self.folder} is not a directory that only this user can write to; {_HINT}"
+            )
         with suppress(FileExistsError):
             os.symlink(socket.gethostname(), self.folder / "node")
         if not _is_of_node(self.folder):
