@@ -115,7 +115,7 @@ def is_own_folder(path: Path) -> bool:
         status = path.lstat()
     except (FileNotFoundError, NotADirectoryError, PermissionError):
         return False
-    return stat.S_ISDIR(status.st_mode) and status.st_uid == os.geteuid()
+    return stat.S_ISDIR(status.st_mode) and status.st_uid == os.getuid()
 
 
 def make_private_folder(path: Path) -> None:

@@ -42,7 +42,7 @@ def test_the_platform_is_that_of_a_gh200(arm):
     assert arm.run("-c", program).split() == ["aarch64", "65536"]
 
 
-def test_the_mpi_communicator_conforms_on_two_ranks(arm):
+def test_the_mpi_communicator_conforms(arm):
     options = (f"-ocache_dir={arm.folder / 'pytest-cache'}", "--suite=ci", "--jobs=1", "--tb=short")
     output = arm.run("-m", "pytest", *options, "tests/parallel/test_conformance_mpi.py")
     print(output)

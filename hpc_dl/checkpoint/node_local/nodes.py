@@ -127,7 +127,7 @@ def _run_name(shared: Path) -> str:
 
 def _of_this_user(folder: Path) -> Path:
     """Add the user to a name, unless a release up to 0.5.0 has left this user's copies there."""
-    own = folder.with_name(f"{folder.name}-{os.geteuid()}")
+    own = folder.with_name(f"{folder.name}-{os.getuid()}")
     return folder if is_own_folder(folder) and not is_own_folder(own) else own
 
 

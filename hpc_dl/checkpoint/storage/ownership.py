@@ -66,7 +66,7 @@ class Origin(NamedTuple):
 def owner_facts() -> dict[str, object]:
     """Return the entries of a manifest that identify this run, its task and its files."""
     task = current_task()
-    facts = {**current_author().facts(), "task": task and task.name}
+    facts: dict[str, object] = {**current_author().facts(), "task": task and task.name}
     facts[SOURCES_KEY] = source_checksums()
     facts[_TRIAL_KEY] = _hydra_trial()
     return {name: value for name, value in facts.items() if value}
