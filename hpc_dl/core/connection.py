@@ -143,6 +143,9 @@ def authenticate(
 ) -> None:
     """Run the mutual handshake. The secret is never sent: each side signs the other's nonce.
 
+    The listener's address is signed too. Otherwise, a process that has taken over the port of a
+    rank that has exited could forward the handshake to another rank, and then use the connection.
+
     Args:
         caller: Whether this side opened the connection. The role is signed too, so that a
             signature cannot be reflected back to its author.
@@ -156,12 +159,16 @@ def authenticate(
     deadline = time.monotonic() + timeout
     link.settimeout(timeout)
     link.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    host, port, *_ = link.getpeername() if caller else link.getsockname()
+    secret = hmac.digest(secret, f"listener {host}:{port}".encode(), "sha256")
     nonce = secrets.token_bytes(_NONCE_BYTES)
     link.sendall(nonce)
     link.sendall(_sign(secret, receive_bytes(link, _NONCE_BYTES, deadline), caller))
     signature = receive_bytes(link, _DIGEST_BYTES, deadline)
     if not hmac.compare_digest(signature, _sign(secret, nonce, not caller)):
-        raise ConnectionError("the other side does not know the secret of this job")
+        raise ConnectionError(
+            "the other side does not know the secret of this job, or the connection is forwarded"
+        )
     link.settimeout(None)
 
 

@@ -32,6 +32,8 @@ LOCAL_SIZE = "HPC_DL_LOCAL_SIZE"
 ROSTER = "HPC_DL_ROSTER"
 #: The secret that authenticates the members of a job.
 ROSTER_SECRET = "HPC_DL_ROSTER_SECRET"
+#: The job's key, which `hpc-dl launch` or the supervisor draws for each start.
+LAUNCH_SECRET = "HPC_DL_LAUNCH_SECRET"
 #: The minimum and maximum size of an elastic job, such as ``2:8``.
 ELASTIC = "HPC_DL_ELASTIC"
 #: Seconds that an elastic job waits while it is below its minimum size.

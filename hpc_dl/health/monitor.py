@@ -351,7 +351,9 @@ class NodeMonitor:
             from hpc_dl.health.coordinator import Coordinator
 
             local = environ.get("LOCAL_WORLD_SIZE") == str(self._size) or self._size == 1
-            hosts = ("127.0.0.1",) if local else (environ.get("MASTER_ADDR") or self.host,)
+            # The handshake fails at an address that is translated, such as a cloud's public one.
+            remote = dict.fromkeys((environ.get("MASTER_ADDR") or self.host, self.host))
+            hosts = ("127.0.0.1",) if local else tuple(remote)
             self._coordinator = Coordinator(environ, self._size, hosts=hosts, key=self._key)
         if self._coordinator is not None:
             variables = self._coordinator.variables()

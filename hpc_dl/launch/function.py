@@ -1,14 +1,16 @@
 """``hpc_dl.run``: call a function on new ranks, from a program or notebook that is not a rank."""
 
 import importlib.util
-import pickle
+import os
+import secrets
 import sys
 import tempfile
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import BinaryIO, TypeVar
 
-from hpc_dl.core.launcher_env import find_place
+from hpc_dl.core.launcher_env import LAUNCH_SECRET, find_place
+from hpc_dl.core.signing import dumps, loads
 from hpc_dl.errors import LaunchError, MissingComponentError
 from hpc_dl.launch.driver.hosts import parse_hosts
 from hpc_dl.launch.driver.request import Request, launch
@@ -57,16 +59,20 @@ def run(
     least = min_num_proc if min_np is None else min_np
     most = max_num_proc if max_np is None else max_np
     is_elastic = least is not None or most is not None
+    secret = secrets.token_hex(32)
+    key = secret.encode()
     # Other hosts share the working directory, but rarely /tmp.
     with tempfile.TemporaryDirectory(prefix=".hpc_dl.run.", dir="." if hosts else None) as folder:
         call = Path(folder, "call").resolve()
         # sys.path comes first, because unpickling the function imports its module.
-        call.write_bytes(pickle.dumps(sys.path) + _pickled((func, args, kwargs or {}), func))
+        function = _pickled((func, args, kwargs or {}), func, key)
+        call.write_bytes(dumps((sys.path, bytes(function)), key=key))
         request = Request(
             __name__,
             [str(call)],
             ranks,
             module=True,
+            environment={LAUNCH_SECRET: secret},
             hosts=host_list,
             elastic=f"{least or ranks}:{most or ranks}" if is_elastic else "",
         )
@@ -76,7 +82,7 @@ def run(
         paths = [_result_path(call, rank) for rank in range(ranks)]
         if is_elastic:  # Ranks that were started later have higher numbers.
             paths = sorted(call.parent.glob("result.*"), key=lambda path: int(path.suffix[1:]))
-        return [pickle.loads(path.read_bytes()) for path in paths]
+        return [loads(path.read_bytes(), key=key) for path in paths]
 
 
 def _binary_stream(name: str) -> BinaryIO:
@@ -87,16 +93,15 @@ def _binary_stream(name: str) -> BinaryIO:
     return stream
 
 
-def _pickled(value: object, func: Callable[..., object]) -> bytes:
+def _pickled(value: object, func: Callable[..., object], key: bytes) -> memoryview:
     if importlib.util.find_spec("cloudpickle") is not None:
-        data: bytes = importlib.import_module("cloudpickle").dumps(value)
-        return data
+        return dumps(value, importlib.import_module("cloudpickle").dump, key)
     if getattr(func, "__module__", "__main__") == "__main__":
         raise MissingComponentError(
             f"{func!r} is defined in the main program, which the ranks cannot import; run `pip "
             "install cloudpickle`, or move the function into a module"
         )
-    return pickle.dumps(value)
+    return dumps(value, key=key)
 
 
 def _result_path(call: Path, rank: int) -> Path:
@@ -105,11 +110,12 @@ def _result_path(call: Path, rank: int) -> Path:
 
 def _call_function(call: Path) -> None:
     """Call the pickled function on this rank, and write its result to a file."""
-    with call.open("rb") as file:
-        sys.path[:] = pickle.load(file)
-        func, args, kwargs = pickle.load(file)
+    key = os.environ[LAUNCH_SECRET].encode()
+    sys.path[:], function = loads(call.read_bytes(), key=key)
+    func, args, kwargs = loads(function, key=key)
+    del function  # The arguments may be large.
     result = func(*args, **kwargs)
-    _result_path(call, find_place().rank or 0).write_bytes(_pickled(result, func))
+    _result_path(call, find_place().rank or 0).write_bytes(_pickled(result, func, key))
 
 
 if __name__ == "__main__":

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 import torch.distributed as dist
 
+from hpc_dl.comm.torch.json_gather import allgather_json
 from hpc_dl.comm.torch.store import gather, job_of
 from hpc_dl.core.arrays.gpus import gpu_type
 from hpc_dl.core.framework_versions import require_version
@@ -247,8 +248,7 @@ def _copy_first_rank(tensors: dict[str, torch.Tensor], mesh: "DeviceMesh", along
     ranks = dist.get_process_group_ranks(group)
     local = [getattr(x, "to_local", x.detach)().detach() for x in tensors.values()]
     own = [f"{name!r} {tuple(x.shape)} {x.dtype}" for name, x in zip(tensors, local, strict=True)]
-    everyone: list[Any] = [None] * len(ranks)
-    dist.all_gather_object(everyone, (own, any(x.is_meta for x in local)), group=group)
+    everyone = allgather_json((own, any(x.is_meta for x in local)), group)
     for rank, (theirs, _) in zip(ranks, everyone, strict=True):
         for first, other in zip_longest(everyone[0][0], theirs, fillvalue="nothing"):
             if first != other:

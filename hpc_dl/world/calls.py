@@ -145,9 +145,9 @@ def allgather_text(comm: Communicator, text: str) -> list[str]:
     return [array.tobytes().decode() for array in arrays]
 
 
-def broadcast_bytes(comm: Communicator, data: bytes, root: int) -> Array:
+def broadcast_bytes(comm: Communicator, data: bytes | memoryview, root: int) -> Array:
     """Broadcast bytes from ``root``. The other ranks need not know their length."""
-    array = np.frombuffer(data, np.uint8).copy()
+    array = np.require(np.frombuffer(data, np.uint8), requirements="W")
     length = comm.broadcast(np.array([len(array)], np.int64), root)
     if comm.rank != root:
         array = np.empty(int(length[0]), np.uint8)

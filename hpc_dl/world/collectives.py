@@ -2,13 +2,11 @@
 
 The torch and TensorFlow adapters build on these functions, and add autograd and graph support.
 
-Objects are pickled. The ranks of a job run the same program with the same privileges, so this is as
-safe as the program itself. Pickled data is never stored, or accepted from outside the job.
+Objects are pickled, and signed with the job's key if it has one (``hpc_dl.core.signing``).
 """
 
 import functools
 import logging
-import pickle
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence
@@ -23,6 +21,7 @@ from hpc_dl.comm.protocol import Array, T, stays_alone
 from hpc_dl.comm.streams import keep_alive
 from hpc_dl.core.arrays import concatenate, from_host, host_view, is_device_tensor, torch_view
 from hpc_dl.core.arrays.gpus import refuse_capture
+from hpc_dl.core.signing import dumps
 from hpc_dl.core.step_clock import clock
 from hpc_dl.errors import HpcDlError, OptionError
 from hpc_dl.world.calls import CallSignature, broadcast_bytes
@@ -414,9 +413,9 @@ def broadcast_object(
     def transfer() -> Any:
         present = sender.find()
         if comm.rank == present:
-            broadcast_bytes(comm, pickle.dumps(obj), present)
+            broadcast_bytes(comm, dumps(obj), present)
             return obj
-        return load_object(broadcast_bytes(comm, b"", present).tobytes())
+        return load_object(broadcast_bytes(comm, b"", present).data)
 
     received = group.run(call, transfer)
     if received is None and sender.is_lost:
@@ -437,9 +436,9 @@ def allgather_object(
 def gather_objects(group: Group, obj: Any, name: str | None = None) -> list[Any]:
     """Return the object of every rank of ``group``, in rank order."""
     call = CallSignature("allgather_object", group.name("allgather_object", name))
-    data = np.frombuffer(pickle.dumps(obj), np.uint8)
+    data = np.frombuffer(dumps(obj), np.uint8)
     arrays = group.run(call, lambda: group.comm.allgather(data))
-    return [load_object(array.tobytes()) for array in arrays]
+    return [load_object(array.data) for array in arrays]
 
 
 def root_in_set(process_set: ProcessSet, root_rank: int) -> int:

@@ -10,6 +10,7 @@ from typing import Any
 from hpc_dl.core.arrays import gpu_module, gpu_type
 from hpc_dl.core.arrays.gpus import has_context, used_device
 from hpc_dl.core.patches import initialize_cuda_first, is_choosing_device
+from hpc_dl.core.signing import loads
 
 
 @dataclass
@@ -86,15 +87,15 @@ def torch_device() -> Any:
     return torch.device(kind, selection.index % module.device_count())
 
 
-def load_object(data: bytes) -> Any:
+def load_object(data: bytes | memoryview) -> Any:
     """Unpickle an object from another rank of the job, with its GPU tensors on this rank's GPU.
 
     A pickled tensor names the sender's device, on which this rank would create a context.
     """
-    return _Unpickler(io.BytesIO(data)).load()
+    return loads(data, lambda verified: _Unpickler(io.BytesIO(verified)).load())
 
 
-class _Unpickler(pickle.Unpickler):
+class _Unpickler(pickle.Unpickler):  # noqa: TID251
     def find_class(self, module: str, name: str) -> Any:
         found = super().find_class(module, name)
         is_storage = (module, name) == ("torch.storage", "_load_from_bytes")

@@ -10,7 +10,6 @@ import contextlib
 import functools
 import json
 import logging
-import pickle
 import threading
 import time
 import weakref
@@ -25,6 +24,7 @@ from hpc_dl.comm.mailbox import PeerFailedError
 from hpc_dl.comm.protocol import Array, Elastic, with_current_names
 from hpc_dl.comm.small_collectives import differs_across_ranks, prefers_allgather
 from hpc_dl.comm.streams import StreamWork, has_device_streams, submit_on_device
+from hpc_dl.core.signing import dumps, loads
 from hpc_dl.core.step_clock import clock
 from hpc_dl.errors import MismatchError, OptionError, RanksJoinedError, UnsupportedError
 from hpc_dl.world.calls import (
@@ -439,8 +439,8 @@ class Group:
         root = self.first_present
         if root is None:
             return news
-        data = pickle.dumps(news) if self.comm.rank == root else b""
-        return pickle.loads(broadcast_bytes(self.comm, data, root).tobytes())
+        data = dumps(news) if self.comm.rank == root else b""
+        return loads(broadcast_bytes(self.comm, data, root).data)
 
     def join(self) -> int:
         """Take part in the calls of the other ranks, with zeros, until all have joined.

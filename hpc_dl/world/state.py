@@ -15,6 +15,7 @@ from hpc_dl.comm import Choice, Communicator, SerialCommunicator, make, stall
 from hpc_dl.comm import abort as job_abort
 from hpc_dl.comm.base import BaseCommunicator
 from hpc_dl.comm.choice import describe_choice
+from hpc_dl.comm.factory import share_key
 from hpc_dl.comm.protocol import stays_alone
 from hpc_dl.core.dynamo import inlined
 from hpc_dl.core.launcher_env import mark_rank, runs_as_horovod
@@ -177,7 +178,11 @@ def _communicator(comm: Any, framework: str | None) -> tuple[Communicator, Choic
     if is_mpi_communicator(comm):
         from hpc_dl.comm.mpi.communicator import MpiCommunicator
 
-        return MpiCommunicator(comm), Choice("mpi", "an MPI communicator was given to init()")
+        given = MpiCommunicator(comm)
+        # Keys that parts of a job drew for themselves would keep their ranks from meeting later.
+        if comm.size == sys.modules["mpi4py.MPI"].COMM_WORLD.size:
+            share_key(given)
+        return given, Choice("mpi", "an MPI communicator was given to init()")
     if isinstance(comm, Sequence):
         return _of_ranks(comm, framework)
     raise OptionError(

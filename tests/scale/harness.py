@@ -133,6 +133,8 @@ class CountingStore:
 
     def __getattr__(self, name):
         method = getattr(self._store, name)
+        if not callable(method):
+            return method
 
         def call(*args):
             # The server looks up each key of a list.

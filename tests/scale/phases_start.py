@@ -7,7 +7,7 @@ import torch.distributed as dist
 
 from hpc_dl.comm import Op
 from hpc_dl.comm.torch.communicator import JobRanks, TorchCommunicator
-from hpc_dl.comm.torch.store import START_TIMEOUT, JobIdentity
+from hpc_dl.comm.torch.store import START_TIMEOUT, JobIdentity, join_once
 from hpc_dl.comm.torch.tree import Tree
 from scale.harness import CountingStore, measured, node_of, ranks_on_nodes
 from scale.test_start import announce_others
@@ -17,19 +17,23 @@ def init(size):
     """Start rank 0 against a real store, to which one client makes the calls of all other ranks."""
     server = dist.TCPStore("127.0.0.1", 0, None, True, START_TIMEOUT, False)
     client = dist.TCPStore("127.0.0.1", server.port, None, False, START_TIMEOUT, False)
-    store, begin = CountingStore(client), time.process_time() - time.thread_time()
-    announce_others(client, 0, size)
+    begin = time.process_time() - time.thread_time()
+    with measured() as joining:
+        job = join_once(JobIdentity(client, 0, size, bytes(32)))
+    for rank in range(1, size):
+        join_once(JobIdentity(client, rank, size, bytes(32)))
+    announce_others(job.store, 0, size, job.key)
+    store = CountingStore(job.store)
     with ranks_on_nodes() as claim, measured() as used:
         claim(node_of(0))
-        comm = TorchCommunicator(JobRanks(JobIdentity(store, 0, size)), range(size), "world")
+        comm = TorchCommunicator(JobRanks(job._replace(store=store)), range(size), "world")
     for _ in range(size - 1):
         for label in ("places", "address"):
-            client.wait([label])
-            client.get(label)
+            job.store.get(label)
     store_cpu = time.process_time() - time.thread_time() - begin  # of the server's thread
     comm.close()
     return {
-        "cpu_s": used.cpu,
+        "cpu_s": joining.cpu + used.cpu,
         "store_cpu_s": store_cpu,
         "store_operations": store.operations.total(),
         "threads": used.threads,

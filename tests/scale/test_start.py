@@ -15,7 +15,7 @@ from waiting import wait_until
 from hpc_dl.comm import Choice
 from hpc_dl.comm.torch import store as torch_store
 from hpc_dl.comm.torch.communicator import JobRanks, TorchCommunicator
-from hpc_dl.comm.torch.store import JobIdentity, announce, gather
+from hpc_dl.comm.torch.store import JobIdentity, announce, gather, join_once
 from hpc_dl.core.network import check_address
 from hpc_dl.core.step_clock import clock
 from hpc_dl.errors import LaunchError
@@ -33,10 +33,10 @@ from scale.harness import (
 pytestmark = pytest.mark.system
 
 
-def announce_others(store, rank, size):
+def announce_others(store, rank, size, key=b""):
     """Make the store calls that the other ranks make in ``JobRanks``."""
     for other in sorted(set(range(size)) - {rank}):
-        job, node = JobIdentity(store, other, size), node_of(other)
+        job, node = JobIdentity(store, other, size, key), node_of(other)
         announce(job, "places", json.dumps([node, node, "" if other else "0" * 64]))
         port = 32768 + other * 7919 % 28000  # as hard to compress as the kernel's choice
         announce(job, "address", f"127.0.{other // 2048}.{other // 8 % 256} {port}")
@@ -57,6 +57,15 @@ def test_a_rank_starts_with_a_constant_number_of_store_operations(size, role):
     assert used.threads <= 3
     assert used.lines < 12 * size + 1000  # It reads the table of all ranks once.
     assert len(store.get("places")) + len(store.get("address")) < 6 * size + 1000
+
+
+def test_joining_takes_a_constant_number_of_store_operations(monkeypatch):
+    shared = dist.HashStore()
+    stores = {rank: CountingStore(shared) for rank in (0, 8191)}
+    monkeypatch.setattr(dist, "PrefixStore", lambda prefix, store: store)
+    for rank, store in stores.items():
+        join_once(JobIdentity(store, rank, 8192, b"key"))
+        assert store.operations.total() <= 3, store.operations
 
 
 def test_the_error_names_the_first_ranks_that_did_not_arrive(monkeypatch):
@@ -123,7 +132,8 @@ def test_a_child_process_hosts_the_store_of_a_large_job_and_exits_with_rank_0():
             connect = torch_store._tcp_store.__wrapped__
             stores = [connect("127.0.0.1", port, rank, size) for rank in range(1, size)]
             for rank, store in enumerate(stores, 1):
-                announce(JobIdentity(dist.PrefixStore("hpc_dl/0", store), rank, size), "ranks", "")
+                job = JobIdentity(dist.PrefixStore("hpc_dl/0", store), rank, size)
+                announce(join_once(job), "ranks", "")
             assert int(rank_0.stdout.readline()) <= 8
             assert rank_0.stdout.readline() == "done\n"
         finally:

@@ -13,6 +13,7 @@ from hpc_dl.comm.base import warn_once
 from hpc_dl.comm.choice import import_horovod, own_horovod_imports
 from hpc_dl.comm.horovod.base import ONE_JOIN, Binding, OverHorovod, process_sets
 from hpc_dl.comm.horovod.communicator import HorovodCommunicator
+from hpc_dl.comm.horovod.key import agree_on_key
 from hpc_dl.core.stopping.shutdown import at_clean_exit
 
 #: Horovod's modules that were initialized on an MPI which this package may call too. If the script
@@ -60,6 +61,8 @@ def make_horovod(framework: str) -> OverHorovod | None:
     kind = _communicator_class(framework, hvd in _shares_mpi)
     world: OverHorovod = kind(binding, hvd.global_process_set, list(range(hvd.size())))
     at_clean_exit(world.quiesce)  # This runs before Horovod's own exit handler.
+    if hvd not in _shares_mpi and world.size > 1:
+        agree_on_key(world, framework)
     if was_imported and world.size > 1:
         warn_once(world.rank, f"the script also imports horovod.{framework}. {ONE_JOIN}")
         world.watch_for_mixed_join()

@@ -32,11 +32,21 @@ from hpc_dl.comm.tcp.peer_connections import PeerConnections
 from hpc_dl.comm.tcp.roster import Peer
 from hpc_dl.comm.torch.devices import DeviceCollectives, DeviceTensors, check_backend, make_backend
 from hpc_dl.comm.torch.failures import FailureNotices
-from hpc_dl.comm.torch.store import FOREVER, JobIdentity, dist, find_job, gather, job_of
+from hpc_dl.comm.torch.store import (
+    FOREVER,
+    LISTENER,
+    JobIdentity,
+    SignedStore,
+    dist,
+    find_job,
+    gather,
+    job_of,
+)
 from hpc_dl.comm.torch.tree import Bytes, Tree, as_bytes
 from hpc_dl.core.arrays import is_device_tensor, torch_view
 from hpc_dl.core.launcher_env import find_place
 from hpc_dl.core.network import address_towards
+from hpc_dl.core.signing import signature
 from hpc_dl.core.stopping.shutdown import has_failed
 from hpc_dl.errors import HpcDlError, MissingComponentError
 
@@ -88,14 +98,19 @@ class JobRanks:
         """Exchange node names and addresses. Collective: every rank must call it."""
         self.job = job
         self.backend = backend
-        secret = secrets.token_hex(32) if job.rank == 0 else ""
-        own = json.dumps([find_place().node, shared_memory_of_this_process(), secret])
+        nonce = secrets.token_hex(32) if job.rank == 0 else ""
+        own = json.dumps([find_place().node, shared_memory_of_this_process(), nonce])
         places = json.loads(f"[{','.join(gather(job, 'places', own))}]")
-        self.nodes, self.memories, (secret, *_) = zip(*places, strict=True)
+        self.nodes, self.memories, (nonce, *_) = zip(*places, strict=True)
         self.one_node = len(set(self.nodes)) == 1
         host = "127.0.0.1" if self.one_node else _own_address(self.nodes)
         self._host = host
+        # If the job has no key, whoever reads the store can derive this secret.
+        secret = signature(job.key, f"connections {nonce}").hex()
         self.connections = PeerConnections(host, secret, lambda rank: None)
+        if job.rank == 0:
+            job.store.set(LISTENER, f"{host} {self.connections.port}")
+        self.signed_store = SignedStore(job.store, job.key)
         addresses = gather(job, "address", f"{host} {self.connections.port}")
         self.connections.update(
             {
@@ -211,7 +226,7 @@ class TorchCommunicator(DeviceTensors, MailboxCommunicator):
         """Return shared-memory collectives, or None unless all ranks can share memory."""
         if self.size == 1 or len({self._ranks.memories[member] for member in self._members}) > 1:
             return None
-        node = StoreGroup(self._ranks.job.store, f"{self._label}/node", self.rank, self.size)
+        node = StoreGroup(self._ranks.signed_store, f"{self._label}/node", self.rank, self.size)
         try:
             collectives = NodeCollectives(node)
             counters = [part.data.cast("q") for part in allocate(node, CACHE_LINE).parts]
@@ -368,7 +383,7 @@ class TorchCommunicator(DeviceTensors, MailboxCommunicator):
     def _node_group(self) -> StoreGroup:
         job = self._ranks.job
         label = f"{self._label}/shared/{self._ranks.nodes[job.rank]}"
-        return StoreGroup(job.store, label, self.local_rank, self.local_size)
+        return StoreGroup(self._ranks.signed_store, label, self.local_rank, self.local_size)
 
     def owns(self, x: Array) -> bool:
         return self._node is not None and self._node.windows.views(x) is not None

@@ -1,9 +1,16 @@
-"""Rendezvous of a job's ranks through a ``torch.distributed`` store."""
+"""Rendezvous of a job's ranks through a ``torch.distributed`` store.
+
+Anyone who reaches the store can read and write it. So the job's key never enters it, and what the
+ranks learn from it is signed. The counters and notes that are not can only make a start fail.
+"""
 
 import functools
+import hashlib
+import hmac
 import json
 import logging
 import os
+import secrets
 import socket
 import subprocess
 import sys
@@ -13,7 +20,6 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from datetime import timedelta
-from itertools import count
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -21,10 +27,13 @@ import numpy as np
 import torch.distributed
 
 from hpc_dl.comm.choice import reaches_mpi
+from hpc_dl.comm.factory import broadcast_key
 from hpc_dl.core.framework_variables import framework_variables
+from hpc_dl.core.key_file import SAME_KEY, find_key, warn_if_missing
 from hpc_dl.core.launcher_env import find_launcher, find_place, start_timeout
 from hpc_dl.core.network import check_address
 from hpc_dl.core.resources import raise_open_file_limit
+from hpc_dl.core.signing import KEY_BYTES, adopt_key, signature
 from hpc_dl.core.text import list_ranks
 from hpc_dl.errors import LaunchError, OptionError
 
@@ -43,9 +52,22 @@ FOREVER = timedelta(days=24)
 MAX_RANKS_OF_LOCAL_STORE = 32
 #: The key under which the store at ``MASTER_PORT`` publishes the port of that process.
 _SERVER_PORT = "hpc_dl/server port"
+#: The key under which it describes its job. Ranks of a job of another kind would wait for entries
+#: that this one never writes.
+_OWNER = "hpc_dl/owner"
+#: The key under which rank 0 publishes its listener, which shows whether its world still runs.
+LISTENER = "listener of rank 0"
+#: Seconds to wait for that listener.
+_PROBE_SECONDS = 3.0
+#: The length of the signature of a rank's entry in ``gather``, in hexadecimal digits.
+_TAG_DIGITS = 32
+_OWN_PORT = (
+    "give each job its own MASTER_PORT, or set none under `hpc-dl launch`, which finds a free one"
+)
 _HOSTS_ITSELF = "rank 0 hosts the store itself, with a socket for each rank: %s"
 _LOOPBACK = ("127.0.0.1", "localhost", "::1")
-_worlds = count()
+#: The number of calls of ``find_job`` that have reached a store.
+_worlds = 0
 #: Stores that this process keeps open until it exits.
 _kept_stores: list[Any] = []
 _groups: Counter[tuple[int, ...]] = Counter()
@@ -58,6 +80,34 @@ class JobIdentity(NamedTuple):
     """The store, with a prefix that only this communicator uses."""
     rank: int
     size: int
+    key: bytes = b""
+    """Signs what these ranks publish in the store."""
+
+
+class SignedStore:
+    """A view of a store that signs the values that it sets, and verifies those that it gets."""
+
+    def __init__(self, store: Any, key: bytes):
+        self._store = store
+        self._key = key
+
+    def set(self, key: str, value: str | bytes) -> None:
+        """Publish a value, which is valid only under this name."""
+        data = value.encode() if isinstance(value, str) else value
+        self._store.set(key, signature(self._key, f"value of {key}", data) + data)
+
+    def get(self, key: str) -> bytes:
+        """Wait for a value and return it; raises ``LaunchError`` if its signature is wrong."""
+        signed: bytes = self._store.get(key)
+        data = signed[KEY_BYTES:]
+        expected = signature(self._key, f"value of {key}", data)
+        if not hmac.compare_digest(signed[:KEY_BYTES], expected):
+            raise _other_key(self._store, "holds an entry that is not signed with this rank's key")
+        return data
+
+    def add(self, key: str, amount: int) -> int:
+        """Increment a counter and return its new value."""
+        return int(self._store.add(key, amount))
 
 
 def find_job() -> JobIdentity:
@@ -66,12 +116,23 @@ def find_job() -> JobIdentity:
     This creates no process group, so the script may still create its own.
 
     Raises:
-        LaunchError: The rendezvous address is unknown or unreachable.
+        LaunchError: The rendezvous address is unknown or unreachable, or belongs to another job.
+        OptionError: The key file is not private.
     """
+    global _worlds
     _start_mpi_for_oneccl()
-    job = _job_of_process_group() if dist.is_initialized() else _job_of_launcher()
+    if dist.is_initialized():
+        job = _job_of_process_group()
+        if job.rank == 0:
+            underlying_store(job.store).set(_OWNER, "a process group")
+    else:
+        job = _job_of_launcher()
     # All ranks create their worlds in the same order.
-    return job._replace(store=dist.PrefixStore(f"hpc_dl/{next(_worlds)}", job.store))
+    store = dist.PrefixStore(f"hpc_dl/{_worlds}", job.store)
+    _worlds += 1
+    joined = join_once(job._replace(store=store))
+    adopt_key(job.key)
+    return joined
 
 
 def _start_mpi_for_oneccl() -> None:
@@ -92,8 +153,9 @@ def job_of(process_group: Any) -> JobIdentity:
     """Return a ``JobIdentity`` for the ranks of a process group. Only these ranks call it."""
     members = tuple(dist.get_process_group_ranks(process_group))
     _groups[members] += 1
-    store = dist.PrefixStore(f"hpc_dl/{members}/{_groups[members]}", _job_of_process_group().store)
-    return JobIdentity(store, process_group.rank(), process_group.size())
+    whole = _job_of_process_group()
+    store = dist.PrefixStore(f"hpc_dl/{members}/{_groups[members]}", whole.store)
+    return join_once(JobIdentity(store, process_group.rank(), process_group.size(), whole.key))
 
 
 def _job_of_process_group() -> JobIdentity:
@@ -103,14 +165,15 @@ def _job_of_process_group() -> JobIdentity:
             "rendezvous; use hvd.init('mpi'), or init_process_group('gloo')"
         )
     store = dist.distributed_c10d._get_default_store()
-    return JobIdentity(store, dist.get_rank(), dist.get_world_size())
+    size = dist.get_world_size()
+    return JobIdentity(store, dist.get_rank(), size, find_key(size))
 
 
 def _job_of_launcher() -> JobIdentity:
     place = find_place()
     launcher = find_launcher()
     if place.size == 1:
-        return JobIdentity(dist.HashStore(), 0, 1)
+        return JobIdentity(dist.HashStore(), 0, 1, find_key(1))
     has_address = {"MASTER_ADDR", "MASTER_PORT"} <= os.environ.keys()
     if not has_address and launcher and reaches_mpi(launcher):
         with suppress(ImportError):
@@ -127,7 +190,8 @@ def _job_of_launcher() -> JobIdentity:
     if not port.isdigit():
         raise OptionError(f"MASTER_PORT={port!r}; give the number of a free port on {address}")
     size = place.size or _size_of_mpi()
-    return JobIdentity(_tcp_store(address, int(port), place.rank, size), place.rank, size)
+    key = find_key(size)
+    return JobIdentity(_tcp_store(address, int(port), place.rank, size), place.rank, size, key)
 
 
 def _size_of_mpi() -> int:
@@ -138,7 +202,7 @@ def _size_of_mpi() -> int:
 
 
 def _meet_over_mpi() -> JobIdentity:
-    """Create the store on a free port of rank 0's node, and broadcast its address over MPI."""
+    """Create the store on a free port of rank 0's node, and broadcast its address and a key."""
     from hpc_dl.comm.mpi.library import MPI
 
     comm = MPI.COMM_WORLD
@@ -152,11 +216,12 @@ def _meet_over_mpi() -> JobIdentity:
         text = f"{host}:{store.port}".encode()
         place[: len(text)] = np.frombuffer(text, np.uint8)
     comm.Bcast(place, 0)
+    broadcast_key(comm.rank, comm.Bcast)
     if comm.rank > 0:
         address, _, port = place.tobytes().rstrip(b"\0").decode().rpartition(":")
         with _readable_errors(address, int(port)):
             store = open_store(address, int(port), comm.size, False)
-    return JobIdentity(store, comm.rank, comm.size)
+    return JobIdentity(store, comm.rank, comm.size, find_key(comm.size))
 
 
 @functools.cache
@@ -166,21 +231,37 @@ def _tcp_store(address: str, port: int, rank: int, size: int) -> Any:
     The store stays open until the process exits, because other ranks may be slower to shut down,
     and the ranks may initialize again.
     """
+    owner = f"{size} ranks"
+    # A later init_process_group() makes rank 0 listen on MASTER_PORT, which torch can share only
+    # within a process. So the server of a large job has another port, which ranks look up there.
+    has_server = size > MAX_RANKS_OF_LOCAL_STORE
     with _readable_errors(address, port):
-        if os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True":
-            return open_store(address, port, size, False)
-        if size <= MAX_RANKS_OF_LOCAL_STORE:
-            return open_store(address, port, size, False) if rank else listen(address, port, size)
-        # A later init_process_group() makes rank 0 listen on MASTER_PORT, which torch can share
-        # only within a process. So the server has another port, which ranks look up here.
-        if rank == 0:
-            store = host_store(address, size)
-            # Opened last, so that no rank keeps a connection to it while the server starts.
-            _kept_stores.append(listen(address, port, size))
-            _kept_stores[-1].set(_SERVER_PORT, str(store.port))
+        if _is_hosted_by_torchrun():
+            store = open_store(address, port, size, False)
+            if rank == 0:
+                store.set(_OWNER, "torchrun")
             return store
-        server_port = int(open_store(address, port, size, False).get(_SERVER_PORT))
-        return open_store(address, server_port, size, False)
+        if rank == 0:
+            server = host_store(address, size) if has_server else None
+            # Opened last, so that no rank keeps a connection to it while the server starts.
+            store = listen(address, port, size)
+            store.set(_OWNER, owner)
+            if server is None:
+                return store
+            _kept_stores.append(store)
+            store.set(_SERVER_PORT, str(server.port))
+            return server
+        store = open_store(address, port, size, False)
+        # After an earlier world, the entry may still describe this job's own process group.
+        if not _worlds and store.get(_OWNER) != owner.encode():
+            raise _other_job(store, rank)
+        if has_server:
+            return open_store(address, int(store.get(_SERVER_PORT)), size, False)
+        return store
+
+
+def _is_hosted_by_torchrun() -> bool:
+    return os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
 
 
 def host_store(address: str, size: int) -> Any:
@@ -309,6 +390,8 @@ def meeting_address() -> str:
 def _readable_errors(address: str, port: int) -> Iterator[None]:
     try:
         yield
+    except LaunchError:
+        raise
     except (OSError, RuntimeError) as error:
         text = str(error)
         if "in use" in text:
@@ -322,45 +405,229 @@ def _readable_errors(address: str, port: int) -> Iterator[None]:
         ) from error
 
 
+def underlying_store(store: Any) -> Any:
+    """Return a store without its prefixes."""
+    while isinstance(store, dist.PrefixStore):
+        store = store.underlying_store
+    return store
+
+
+def _name_of(store: Any) -> str:
+    """Name a store in an error, by the port that the user knows."""
+    store = underlying_store(store)
+    if not isinstance(store, dist.TCPStore):
+        return "the rendezvous store"
+    name = f"the store at {store.host}:{store.port}"
+    given = os.environ.get("MASTER_PORT", str(store.port))
+    return name if given == str(store.port) else f"{name} (MASTER_PORT={given})"
+
+
+def _other_job(store: Any, rank: int) -> LaunchError:
+    return LaunchError(
+        f"rank {rank} cannot join: {_name_of(store)} belongs to another job, or already has a "
+        f"rank {rank}. To keep jobs apart, {_OWN_PORT}"
+    )
+
+
+def _other_key(store: Any, problem: str) -> LaunchError:
+    return LaunchError(
+        f"{_name_of(store)} {problem}. If another job uses this port, {_OWN_PORT}. Otherwise, "
+        f"{SAME_KEY}"
+    )
+
+
+# --- joining a world --------------------------------------------------------------------
+
+
+class _Start(NamedTuple):
+    """Rank 0's invitation to a world. torchrun's store outlives the ranks, and may see several."""
+
+    number: int
+    size: int
+    has_key: bool
+    nonce: str
+    """Makes the signatures of earlier starts worthless."""
+    proof: str = ""
+
+    def signed(self, key: bytes) -> "_Start":
+        """Return this invitation with the proof that its author has ``key``."""
+        return self._replace(proof=signature(key, f"start {self[:-1]}").hex())
+
+    def entered_by(self, job: JobIdentity) -> JobIdentity:
+        """Return a rank's identity with the prefix and the key of this start."""
+        store = dist.PrefixStore(str(self.number), job.store)
+        return job._replace(store=store, key=signature(job.key, f"world {self.nonce}"))
+
+
+def join_once(job: JobIdentity) -> JobIdentity:
+    """Take this rank's place in a world, which only one process can. Collective.
+
+    A process that is refused has written nothing that the world's ranks read, and cannot reach
+    them, so it does not end their job.
+
+    Returns:
+        The identity with a store prefix and a key that only this start of the world uses.
+
+    Raises:
+        LaunchError: The place is taken, or rank 0 has another key or world size.
+    """
+    with _explained(job):
+        return _join(job) if job.rank else _invite(job)
+
+
+def _invite(job: JobIdentity) -> JobIdentity:
+    """Begin a start of the world, on rank 0."""
+    number = 0
+    if job.store.check(["start"]):
+        earlier = _read_start(job, "start")
+        _refuse_unless_restarted(job, earlier)
+        earlier.entered_by(job).store.set("is current", "no")
+        number = earlier.number + 1
+    start = _Start(number, job.size, bool(job.key), secrets.token_hex(16)).signed(job.key)
+    for name in (f"start {number}", "start"):
+        job.store.set(name, json.dumps(start))
+    world = start.entered_by(job)
+    if _is_hosted_by_torchrun():
+        gather(world, "joined", "")
+        world.store.set("is current", "yes")
+    if not job.key and job.size > 1:
+        warn_if_missing()
+    return world
+
+
+def _join(job: JobIdentity) -> JobIdentity:
+    """Follow rank 0's invitation, on any other rank."""
+    start = _read_start(job, "start")
+    while True:
+        world = start.entered_by(job)
+        fits = start.size == job.size
+        if fits and not hmac.compare_digest(start.proof, start.signed(job.key).proof):
+            theirs = "no key" if not start.has_key else "another key" if job.key else "a key"
+            own = "has one" if job.key else "has none"
+            problem = f"belongs to a job with {theirs}, and rank {job.rank} {own}"
+            raise _other_key(job.store, problem)
+        if not fits or world.store.add(f"place {job.rank}", 1) > 1:
+            _refuse_unless_restarted(job, start)
+        elif not _is_hosted_by_torchrun() or _is_current(world):
+            return world
+        start = _read_start(job, f"start {start.number + 1}")
+
+
+def _read_start(job: JobIdentity, name: str) -> _Start:
+    _wait(job.store, name)
+    try:
+        number, size, has_key, nonce, proof = json.loads(job.store.get(name))
+        return _Start(int(number), int(size), bool(has_key), str(nonce), bytes.fromhex(proof).hex())
+    except (TypeError, ValueError):
+        raise _other_job(job.store, job.rank) from None
+
+
+def _is_current(world: JobIdentity) -> bool:
+    """Return whether a start is this rank's, and not one that torchrun ended in its rendezvous.
+
+    The rank 0 of this attempt answers either way: it confirms its own start, or revokes the last.
+    """
+    announce(world, "joined", "")
+    with _explained(world, "joined"):
+        _wait(world.store, "is current")
+        return bool(world.store.get("is current") == b"yes")
+
+
+def _refuse_unless_restarted(job: JobIdentity, start: _Start) -> None:
+    """Raise a ``LaunchError`` unless torchrun has ended the ranks of an earlier start."""
+    if not _is_hosted_by_torchrun():
+        raise _other_job(job.store, job.rank)
+    # torchrun does not count a restart after its nodes have changed. The same count, however, is
+    # that of a second job whose agent has reached this store.
+    store = start.entered_by(job).store
+    if os.environ.get("TORCHELASTIC_RESTART_COUNT") == "0" and store.check([LISTENER]):
+        try:
+            host, port = store.get(LISTENER).decode().split()
+            socket.create_connection((host, int(port)), _PROBE_SECONDS).close()
+        except (OSError, ValueError):
+            return
+        raise _other_job(job.store, job.rank)
+
+
+def _wait(store: Any, name: str) -> None:
+    """Wait for an entry, unless the ``get`` that follows does so with the right timeout."""
+    if store.timeout != START_TIMEOUT:
+        store.wait([name], START_TIMEOUT)
+
+
+# --- gathering texts --------------------------------------------------------------------
+
+
 def gather(job: JobIdentity, label: str, text: str) -> list[str]:
     """Return every rank's text, by rank, with a constant number of store operations per rank.
 
     Raises:
-        LaunchError: If some ranks time out, or the connection to the store is lost.
+        LaunchError: Some ranks time out or have another key, or the connection to the store is
+            lost.
     """
-    try:
+    with _explained(job, label):
         announce(job, label, text)
-        job.store.wait([label], START_TIMEOUT)
-        texts: list[str] = json.loads(zlib.decompress(job.store.get(label)))
+        _wait(job.store, label)
+        table = SignedStore(job.store, job.key).get(label)
+    texts: list[str] = json.loads(zlib.decompress(table))
+    return texts
+
+
+def announce(job: JobIdentity, label: str, text: str) -> None:
+    """Contribute to ``gather``. The last rank to arrive verifies all texts, and publishes them."""
+    entry = json.dumps([job.rank, text]).encode()
+    tag = _tag(signature(job.key, f"entry of {label}"), entry)
+    job.store.append(f"{label}/texts", b"%s%s\n" % (tag, entry))
+    if job.store.add(f"{label}/arrived", 1) != job.size:
+        return
+    arrived = _announced(job, label)
+    if len(arrived) == job.size:
+        texts = [arrived[rank] for rank in range(job.size)]
+        SignedStore(job.store, job.key).set(label, zlib.compress(json.dumps(texts).encode()))
+    else:  # A process with another key was counted. Without a signature, this fails all ranks.
+        job.store.set(label, "refused")
+
+
+def _tag(key: bytes, entry: bytes) -> bytes:
+    # One rank verifies the entries of all, and keyed BLAKE2 is several times faster than HMAC.
+    return hashlib.blake2s(entry, key=key, digest_size=_TAG_DIGITS // 2).hexdigest().encode()
+
+
+def _announced(job: JobIdentity, label: str) -> dict[int, str]:
+    """Return the texts that have a valid signature, by rank."""
+    key = signature(job.key, f"entry of {label}")
+    entries = [
+        entry
+        for line in job.store.get(f"{label}/texts").splitlines()
+        if hmac.compare_digest(line[:_TAG_DIGITS], _tag(key, entry := line[_TAG_DIGITS:]))
+    ]
+    return dict(json.loads(b"[%s]" % b",".join(entries)))
+
+
+@contextmanager
+def _explained(job: JobIdentity, label: str | None = None) -> Iterator[None]:
+    """Explain a store's error while this rank waits for the texts of a label, or for rank 0."""
+    try:
+        yield
+    except LaunchError:
+        raise
     except RuntimeError as error:
-        arrived = {}
+        arrived = None
         with suppress(RuntimeError):
-            arrived = _announced(job, label) if job.store.check([f"{label}/texts"]) else {}
-        if job.rank not in arrived:
+            has_texts = job.store.check([f"{label}/texts"])
+            arrived = _announced(job, label) if label and has_texts else {}
+        if arrived is None or (label and job.rank not in arrived):
             raise LaunchError(
                 "lost the connection to the store during the rendezvous: rank 0 has exited, or has "
                 "just destroyed an earlier process group. In that case, give each call of "
                 "init_process_group() its own MASTER_PORT"
             ) from error
-        late = [rank for rank in range(job.size) if rank not in arrived]
+        late = [rank for rank in range(job.size) if rank not in arrived] if label else [0]
         named = list_ranks(late, _NAMED) if late else "unknown ranks"
         raise LaunchError(
             f"{named} of {job.size} timed out at the rendezvous after "
             f"{START_TIMEOUT.total_seconds():.0f} s; set HPC_DL_START_TIMEOUT to wait longer"
         ) from error
-    return texts
-
-
-def announce(job: JobIdentity, label: str, text: str) -> None:
-    """Contribute to ``gather``. The last rank to arrive publishes all texts, compressed."""
-    job.store.append(f"{label}/texts", json.dumps([job.rank, text]) + ",")
-    if job.store.add(f"{label}/arrived", 1) == job.size:
-        texts = [text for _, text in sorted(_announced(job, label).items())]
-        job.store.set(label, zlib.compress(json.dumps(texts).encode()))
-
-
-def _announced(job: JobIdentity, label: str) -> dict[int, str]:
-    return dict(json.loads(b"[%s]" % job.store.get(f"{label}/texts")[:-1]))
 
 
 def broadcast_options(root: int) -> Any:

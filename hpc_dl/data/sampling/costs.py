@@ -118,8 +118,9 @@ def check_ranks_agree(costs: Costs, budget: float | None, rank: int, size: int) 
         and dist.is_initialized()
         and (dist.get_rank(), dist.get_world_size()) == (rank, size)
     ):
-        found = [own] * size
-        dist.all_gather_object(found, own)
+        from hpc_dl.comm.torch.json_gather import allgather_json
+
+        found = allgather_json(own)
     for other, theirs in enumerate(found):
         if theirs != found[0]:
             raise OptionError(

@@ -153,7 +153,11 @@ def locate(failure: Failure, hosts: Sequence[str], is_elastic: bool) -> Failure:
 
 
 def find_faulty_hosts(
-    failure: Failure, hosts: Sequence[str], run: str, shell: RemoteShell = ssh_command
+    failure: Failure,
+    hosts: Sequence[str],
+    run: str,
+    shell: RemoteShell = ssh_command,
+    environment: Mapping[str, str] | None = None,
 ) -> dict[str, str]:
     """Check the health of a job's hosts, and return those at fault, each with the reason.
 
@@ -162,13 +166,13 @@ def find_faulty_hosts(
         hosts: The names of the hosts; empty for this machine.
         run: The run directory.
         shell: Returns the command that runs a shell command on a host.
+        environment: The environment of that command; by default this process's.
     """
     assert failure.cause in (HANG, DEVICE_ERROR)
     if hosts:
+        check = partial(_check_host, shell=shell, environment=environment)
         with ThreadPoolExecutor(_PARALLEL_CHECKS) as pool:
-            found = dict(
-                zip(hosts, pool.map(partial(_check_host, shell=shell), hosts), strict=True)
-            )
+            found = dict(zip(hosts, pool.map(check, hosts), strict=True))
     else:
         problems = device_problems() if failure.cause == DEVICE_ERROR else []
         found = {socket.gethostname(): "; ".join(problems)}
@@ -176,11 +180,13 @@ def find_faulty_hosts(
     return find_faulty_nodes(failure, unhealthy, list(found), run)
 
 
-def _check_host(host: str, shell: RemoteShell = ssh_command) -> str:
+def _check_host(
+    host: str, shell: RemoteShell = ssh_command, environment: Mapping[str, str] | None = None
+) -> str:
     """Return the problems of a host's devices, or "" if there are none."""
     check = f"cd {shlex.quote(os.getcwd())}; {shlex.quote(sys.executable)} -m hpc_dl.health.devices"
     try:
-        done = run_program(shell(host, check), CHECK_TIMEOUT)
+        done = run_program(shell(host, check), CHECK_TIMEOUT, environment)
     except subprocess.TimeoutExpired:
         return f"it did not complete the health check within {CHECK_TIMEOUT:g} s"
     except OSError as error:

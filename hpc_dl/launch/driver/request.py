@@ -2,6 +2,7 @@
 
 import itertools
 import os
+import secrets
 import shlex
 import sys
 import time
@@ -23,6 +24,7 @@ from hpc_dl.core.launcher_env import (
     DEFAULT_ELASTIC_TIMEOUT,
     EXPECTED_SIZE,
     HANG_TIMEOUT,
+    LAUNCH_SECRET,
     STARTED_BEFORE,
     STEP_TIMEOUT,
 )
@@ -335,8 +337,9 @@ def plan_job(request: Request, mpirun: Mpirun | None, environ: Mapping[str, str]
         environment = {**core_sharing_variables(request.ranks), **environment}
     environment |= _limit_pbs_threads(request, environ)
     environment[LAUNCH_PORT] = str(free_port())
+    environment[LAUNCH_SECRET] = secrets.token_hex(32)
     variables = _rank_variables(request)
-    exported = [LAUNCH_PORT, *variables]
+    exported = [LAUNCH_PORT, LAUNCH_SECRET, *variables]
     if request.hosts:
         environment[LAUNCH_HOSTS] = pack_hosts(names_for_all(request.hosts))
     if request.is_remote:
@@ -352,7 +355,8 @@ def plan_job(request: Request, mpirun: Mpirun | None, environ: Mapping[str, str]
             command += ["--discover", os.path.abspath(request.discover)]
         if request.is_remote:
             command += ["--hosts", ",".join(request.hosts), "--output", "tag"]
-            command += [f"--export={name}" for name in exported]
+            shared = dict.fromkeys((*shared_variables(environment), *exported))
+            command += [f"--export={name}" for name in shared]
         command += worker[2:]
         size = request.ranks + request.servers
         limits = request.timeout, request.grace
@@ -401,25 +405,19 @@ def _limit_pbs_threads(request: Request, environ: Mapping[str, str]) -> dict[str
     }
 
 
-def _remote_shell(request: Request) -> RemoteShell:
-    """Return the way to run a health check on a host, which is the way its ranks are started."""
+def _remote_shell(request: Request) -> tuple[RemoteShell, Mapping[str, str]]:
+    """Return how to run a health check on a host as its ranks are started, and the environment."""
     site = request.allocation
     if site is None or (site.scheduler in ("PBS", "LSF") and SSH_VARIABLE in os.environ):
-        return ssh_command
+        return ssh_command, os.environ
     if site.launcher in DIALECTS:
-        return site.shell_command
+        return site.shell_command, os.environ
     mpirun, given = find_mpirun(request.mpirun), request.mpirun_options
     environment = start_environment(mpirun, os.environ) | dict(request.environment)
     is_open_mpi = mpirun.family == "openmpi"
     options = [*(site.open_mpi_options(environment, given) if is_open_mpi else []), *given]
-    # Other variables may hold secrets, which do not belong on a command line.
-    settings = [
-        f"{name}={value}"
-        for name, value in environment.items()
-        if name.startswith(("OMPI_", "PRTE_", "HYDRA_", "I_MPI_"))
-    ]
-    start = ["env", *settings, os.fspath(mpirun.path), *options, "-n", "1"]
-    return lambda host, remote: [*start, "-host", host, "sh", "-c", remote]
+    start = [os.fspath(mpirun.path), *options, "-n", "1"]
+    return lambda host, remote: [*start, "-host", host, "sh", "-c", remote], environment
 
 
 def _show_failure(result: JobResult, screen: Screen) -> None:
@@ -471,8 +469,8 @@ def launch_with_restarts(
             limit = max(restarts, recoveries)
             failure = locate(failure, request.hosts, bool(request.elastic))
             if not request.discover:  # Its program decides which hosts are usable.
-                shell = _remote_shell(request)
-                faulty = find_faulty_hosts(failure, list(read_hosts(request.hosts)), run, shell)
+                hosts = list(read_hosts(request.hosts))
+                faulty = find_faulty_hosts(failure, hosts, run, *_remote_shell(request))
             for host, why in faulty.items():
                 report(f"{host} is at fault: {why}")
             saved = evidence.has_progress(began)

@@ -1,9 +1,11 @@
 """Start the processes of a fault-tolerant job locally, over ssh or with Slurm.
 
-The job's secret is never on a command line, which all users of a machine can read.
+No secret or other variable is ever on a command line, which all users of a machine can read.
 """
 
+import json
 import os
+import re
 import shlex
 import subprocess
 import sys
@@ -28,6 +30,16 @@ from hpc_dl.launch.driver.hosts import SSH_VARIABLE as SSH_VARIABLE
 from hpc_dl.launch.driver.hosts import ssh_command
 
 SERVER_MODULE = ("-m", "hpc_dl.strategies.server.process")
+#: Takes the variables from stdin, and runs its arguments. With ``command``, a variable that the
+#: shell has made read-only, such as ``UID``, keeps its value instead of ending the shell.
+_READ_VARIABLES = ("/bin/sh", "-c", 'eval "$(cat)"; exec "$@" </dev/null', "sh")
+_EXPORT = "command export {} 2>/dev/null\n"
+#: Holds the variables whose names a shell rejects, such as ``a.b``, for the program that follows.
+_PACKED = "HPC_DL_LAUNCH_PACKED"
+_UNPACK = (
+    f"import json, os, sys; os.environ.update(json.loads(os.environ.pop({_PACKED!r}))); "
+    "os.execvp(sys.argv[1], sys.argv[1:])"
+)
 
 
 @dataclass(frozen=True)
@@ -198,10 +210,11 @@ class SshStarter:
         variables = {
             **{name: os.environ[name] for name in self._exported if name in os.environ},
             **member_variables(job, roster, number, where),
+            ROSTER_SECRET: roster.secret,
             protocol.REMOTE: "1",
             "PYTHONUNBUFFERED": "1",
         }
-        process = _start_over_ssh(where.host, job.command(number), variables, roster.secret)
+        process = _start_over_ssh(where.host, job.command(number), variables)
         readers = tuple(
             threading.Thread(
                 target=_tag_lines,
@@ -219,25 +232,29 @@ class SshStarter:
 
 
 def _start_over_ssh(
-    host: str, command: Sequence[str], variables: Mapping[str, str], secret: str
+    host: str, command: Sequence[str], variables: Mapping[str, str]
 ) -> "subprocess.Popen[bytes]":
-    """Run a command on a host in the current directory, passing the secret on its stdin."""
-    words = shlex.join([f"{name}={value}" for name, value in variables.items()])
-    remote = (
-        f"read -r {ROSTER_SECRET}; export {ROSTER_SECRET}; cd {shlex.quote(os.getcwd())} && "
-        f"exec env {words} {shlex.join(command)} </dev/null"
-    )
+    """Run a command on a host in the current directory, passing its variables on stdin."""
+    plain = {n: value for n, value in variables.items() if re.fullmatch(r"(?a)[^\W\d]\w*", n)}
+    if packed := {name: value for name, value in variables.items() if name not in plain}:
+        plain[_PACKED] = json.dumps(packed)
+        command = [sys.executable, "-P", "-c", _UNPACK, *command]
+    script = "".join(_EXPORT.format(shlex.quote(f"{n}={value}")) for n, value in plain.items())
+    remote = f"cd {shlex.quote(os.getcwd())} && exec {shlex.join([*_READ_VARIABLES, *command])}"
     process = subprocess.Popen(
         ssh_command(host, remote),
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
     )
-    assert process.stdin is not None
-    with suppress(BrokenPipeError):  # It failed immediately, which its exit code will show.
-        process.stdin.write(secret.encode() + b"\n")
-        process.stdin.close()
+    # ssh reads nothing until it has connected, and the variables may exceed the pipe's buffer.
+    threading.Thread(target=_feed, args=(process.stdin, os.fsencode(script)), daemon=True).start()
     return process
+
+
+def _feed(pipe: IO[bytes], data: bytes) -> None:
+    with suppress(BrokenPipeError), pipe:  # If ssh has failed, its exit code will show that.
+        pipe.write(data)
 
 
 def _tag_lines(pipe: IO[bytes], out: IO[bytes], tag: bytes) -> None:

@@ -9,6 +9,7 @@ import logging
 import pickle
 from bisect import bisect_right
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from functools import partial
 from operator import attrgetter
 from typing import Any, NamedTuple, Protocol
 
@@ -17,6 +18,7 @@ import numpy as np
 from hpc_dl.comm import Communicator
 from hpc_dl.comm.elastic.communicator import ElasticCommunicator
 from hpc_dl.comm.small_collectives import max_over_ranks
+from hpc_dl.core.signing import dumps, loads
 from hpc_dl.errors import HpcDlError
 from hpc_dl.sync.zero.partition import RowShard
 from hpc_dl.world.calls import CallSignature
@@ -213,9 +215,9 @@ def _answer(
 
 def _alltoall(comm: Communicator, objects: Sequence[Any]) -> list[Any]:
     """Send each rank a container. An empty one costs no bytes, and arrives as an empty tuple."""
-    pickles = (pickle.dumps(each, protocol=5) if each else b"" for each in objects)
+    pickles = (dumps(each, partial(pickle.dump, protocol=5)) if each else b"" for each in objects)
     received = comm.alltoall([np.frombuffer(data, np.uint8) for data in pickles])
-    return [pickle.loads(message.data) if len(message) else () for message in received]
+    return [loads(message.data) if len(message) else () for message in received]
 
 
 log = logging.getLogger("hpc_dl")

@@ -2,7 +2,6 @@
 
 import copy
 import itertools
-import pickle
 import warnings
 from collections.abc import Callable
 from typing import ClassVar
@@ -12,6 +11,7 @@ import pytest
 
 from hpc_dl.comm import Communicator
 from hpc_dl.compress import Floats, Scheme, make, names
+from hpc_dl.core.signing import dumps, loads
 from hpc_dl.sync.exchange import make_exchange
 from hpc_dl.testing import run_threads
 from hpc_dl.testing.compression.suite import (
@@ -35,7 +35,7 @@ class StateConformance(Suite):
     """Tests of saving and loading compressors, schemes and the state of an exchange."""
 
     def test_copies_are_equal(self, scheme: Scheme) -> None:
-        for again in (pickle.loads(pickle.dumps(scheme)), copy.deepcopy(scheme), copy.copy(scheme)):
+        for again in (loads(dumps(scheme)), copy.deepcopy(scheme), copy.copy(scheme)):
             assert again == scheme
             assert hash(again) == hash(scheme)
             assert again.describe() == scheme.describe()
@@ -59,7 +59,7 @@ class StateConformance(Suite):
         half = len(steps) // 2
         for size in self.sizes:
             through = run_steps(scheme, size, noise(), steps)
-            saved = [pickle.loads(pickle.dumps(t.saved[half - 1])) for t in through]
+            saved = [loads(dumps(t.saved[half - 1])) for t in through]
             resumed = run_steps(scheme, size, noise(), steps[half:], start=saved)
             for a, b in zip(through, resumed, strict=True):
                 assert_same_bytes(a.outs[half:], b.outs)

@@ -17,9 +17,17 @@ from hpc_dl.comm.protocol import Array, Op
 from hpc_dl.comm.shm.collectives import NodeCollectives
 from hpc_dl.comm.shm.mapped_files import BufferFile
 from hpc_dl.comm.shm.memory import StoreGroup, shared_memory_of_this_process
-from hpc_dl.comm.torch.store import JobIdentity, broadcast_options, dist, gather
+from hpc_dl.comm.torch.store import (
+    JobIdentity,
+    SignedStore,
+    broadcast_options,
+    dist,
+    gather,
+    underlying_store,
+)
 from hpc_dl.core.arrays import torch_view
-from hpc_dl.core.launcher_env import find_launcher
+from hpc_dl.core.key_file import find_key
+from hpc_dl.core.launcher_env import find_launcher, process_group_size
 from hpc_dl.errors import HpcDlError
 from hpc_dl.torch.backend.call_agreement import AgreeingBarrier, Agreement, AgreementBetweenNodes
 
@@ -58,6 +66,8 @@ class GroupMember(NamedTuple):
     """The node index of each rank."""
     loopback: bool
     """Whether all ranks can reach each other over the loopback interface."""
+    key: bytes = b""
+    """The job's key, which signs what the ranks publish in the store."""
 
     @property
     def one_node(self) -> bool:
@@ -82,7 +92,7 @@ def join(store: Any, rank: int, size: int, timeout: timedelta, node_size: int = 
     # A store may outlive a group, as torchrun's does, and then serve the next group of that name.
     former = (store.add("joined", 1) - 1) // size
     store = dist.PrefixStore(str(former), store)
-    job = JobIdentity(store, rank, size)
+    job = JobIdentity(store, rank, size, find_key(process_group_size() or size))
     if node_size:
         nodes = [other // node_size for other in range(size)]
     else:
@@ -92,7 +102,7 @@ def join(store: Any, rank: int, size: int, timeout: timedelta, node_size: int = 
     # Containers may share memory but have separate network namespaces.
     networks = gather(job, "network", os.readlink("/proc/self/ns/net"))
     loopback = max(nodes) == 0 and len(set(networks)) == 1
-    return GroupMember(store, rank, size, timeout, nodes, loopback)
+    return GroupMember(store, rank, size, timeout, nodes, loopback, job.key)
 
 
 def retain_store_for_next_group(group: object, store: Any, size: int) -> None:
@@ -103,7 +113,7 @@ def retain_store_for_next_group(group: object, store: Any, size: int) -> None:
     It is not kept otherwise, because a later Gloo group would find stale addresses in it.
     """
     _retained_stores.clear()
-    if not isinstance(_underlying(store), dist.TCPStore):
+    if not isinstance(underlying_store(store), dist.TCPStore):
         return
     process = os.getpid()
 
@@ -152,7 +162,7 @@ class QueuedGloo:
         if self._group is None:
             member = self._member
             # Waiting on a TCPStore blocks its connection, which the main thread may need as well.
-            if isinstance(_underlying(member.store), dist.TCPStore):
+            if isinstance(underlying_store(member.store), dist.TCPStore):
                 member = member._replace(store=member.store.clone())
             self._group = self._connect(member)
         return self._group
@@ -166,12 +176,6 @@ class QueuedGloo:
         return group
 
 
-def _underlying(store: Any) -> Any:
-    while isinstance(store, dist.PrefixStore):
-        store = store.underlying_store
-    return store
-
-
 def connect(member: GroupMember, *, mpi: bool = True) -> Collectives:
     """Choose and connect the transport. Collective: every rank must call it.
 
@@ -183,7 +187,8 @@ def connect(member: GroupMember, *, mpi: bool = True) -> Collectives:
         return OverMpi(connected, member.timeout)
     number = member.nodes[member.rank]
     ranks = member.ranks_on(number)
-    node = StoreGroup(member.store, f"node{number}", ranks.index(member.rank), len(ranks))
+    store = SignedStore(member.store, member.key)
+    node = StoreGroup(store, f"node{number}", ranks.index(member.rank), len(ranks))
     collectives = (
         NodeCollectives(node, timeout=member.timeout.total_seconds(), barrier=AgreeingBarrier(node))
         if member.one_node
@@ -215,7 +220,8 @@ def _ranks_in_mpi(member: GroupMember) -> list[int]:
                 own = MPI.COMM_WORLD.rank
         except HpcDlError as error:
             log.info("no MPI between nodes: %s", error)
-    ranks = [int(text) for text in gather(JobIdentity(*member[:3]), "mpi", str(own))]
+    job = JobIdentity(member.store, member.rank, member.size, member.key)
+    ranks = [int(text) for text in gather(job, "mpi", str(own))]
     return ranks if len({*ranks} - {-1}) == member.size else []
 
 

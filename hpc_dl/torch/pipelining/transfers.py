@@ -7,7 +7,6 @@ Their shapes travel ahead of them on the host, so nothing waits for the device. 
 the first micro-batch, and again whenever the shapes of the inputs change.
 """
 
-import pickle
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
@@ -18,6 +17,7 @@ import torch
 from torch.distributed.pipelining import PipelineStage
 
 from hpc_dl.comm.torch.store import dist
+from hpc_dl.core.signing import dumps, loads
 from hpc_dl.errors import UnsupportedError
 from hpc_dl.torch.pipelining.layout import StageLayout, tensors_in
 
@@ -263,7 +263,7 @@ class Transfers:
     def _send_header(self, stage: int, number: int) -> None:
         if self._is_local(stage):
             return
-        header = pickle.dumps(self._headers[stage, number])
+        header = dumps(self._headers[stage, number])
         data = torch.frombuffer(bytearray(header), dtype=torch.uint8)
         for x in (torch.tensor([len(data)], device="cpu"), data):
             # Tag 0 is that of the tensors, which on CPUs use the same group.
@@ -275,7 +275,7 @@ class Transfers:
         dist.recv(size, self._peer(stage), self._groups.host, stage + 1)
         data = torch.empty(int(size), dtype=torch.uint8, device="cpu")
         dist.recv(data, self._peer(stage), self._groups.host, stage + 1)
-        self._headers[stage, number] = pickle.loads(data.numpy().tobytes())
+        self._headers[stage, number] = loads(data.numpy().data)
 
 
 def start(ops: Ops) -> Ops:

@@ -22,6 +22,7 @@ from hpc_dl.comm.kernels import share_bounds
 from hpc_dl.comm.protocol import Array
 from hpc_dl.core.arrays import TensorShard, host_view, is_host_device, torch_view
 from hpc_dl.core.dynamo import calls_user_code
+from hpc_dl.core.signing import dumps, loads
 from hpc_dl.errors import OptionError, UnsupportedError
 from hpc_dl.sync.zero.partition import ALIGNMENT
 from hpc_dl.sync.zero.scope import Scope
@@ -668,15 +669,18 @@ def _bytes_of(values: torch.Tensor | None) -> Array:
 
 
 def _pickle(value: Any) -> Array:
-    file = io.BytesIO()
-    if value is not None:
-        torch.save(value, file)  # Plain pickle cannot load float8 tensors.
-    return np.frombuffer(file.getbuffer(), np.uint8)
+    # Plain pickle cannot load float8 tensors.
+    return np.frombuffer(b"" if value is None else dumps(value, torch.save), np.uint8)
 
 
 def _unpickle(parts: Sequence[Array]) -> Any:
     """Return the value that another rank of this job has sent, on the CPU."""
-    return torch.load(io.BytesIO(np.concatenate(parts).tobytes()), "cpu", weights_only=False)
+
+    def load(verified: memoryview) -> Any:
+        return torch.load(io.BytesIO(verified), "cpu", weights_only=False)  # noqa: TID251
+
+    # If several ranks hold the value, each has sent it.
+    return loads(next(part for part in parts if len(part)).data, load)
 
 
 def _shard(value: Any, p: torch.Tensor, piece: ParameterShard) -> Any:
