@@ -13,6 +13,9 @@ bench-calls: .venv/stamp-all mock-gpus  ## cost of a small hvd.allreduce_ and of
 	$(PYTHON) benchmarks/call_overhead.py allreduce
 	MOCK_GPU_COMPUTE=0 $(ON_MOCK_GPUS) benchmarks/call_overhead.py checkpoint
 
+bench-objects: .venv/stamp-all  ## time of a signed hvd.broadcast_object of 100 MB, against release 0.5.0
+	$(PYTHON) benchmarks/call_overhead.py object --against de5d9704
+
 bench-host: mock-gpus  ## host time, kernel launches and memory on mock GPUs, against DDP
 	MOCK_GPU_COMPUTE=0 $(ON_MOCK_GPUS) benchmarks/host.py
 

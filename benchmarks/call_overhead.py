@@ -1,11 +1,12 @@
-"""Benchmark the fixed cost of two frequent calls, against an earlier commit of this repository.
+"""Benchmark the cost of three calls, against an earlier commit of this repository.
 
-    python benchmarks/call_overhead.py allreduce|checkpoint [--against COMMIT] [--turns 12]
+    python benchmarks/call_overhead.py allreduce|checkpoint|object [--against COMMIT] [--turns 12]
 
 allreduce   The time of ``hvd.allreduce_`` on an ordinary CPU tensor of 4 KB, called back to back.
 checkpoint  The CPU time that the calling thread spends in ``checkpoint.step(step, loss=loss)``,
             while it trains the transformer of ``host.py`` (292 tensors). It needs two GPUs, which
             may be mock ones.
+object      The time of ``hvd.broadcast_object`` on an array of 100 MB, with its signature.
 
 Each version runs in a job of its own, on 2 ranks under ``hpc-dl launch``. The jobs take turns, and
 the ratios are those of neighboring turns. A turn's figure is the mean over its calls and the ranks,
@@ -86,9 +87,27 @@ def checkpoint_turns(folder: Path, calls: int = 25) -> Iterator[Turn]:
         yield turn
 
 
+@contextmanager
+def object_turns(_folder: Path, calls: int = 3) -> Iterator[Turn]:
+    """Yield a function that times broadcasts of a large object, until all ranks have it."""
+    import hpc_dl.torch as hvd
+
+    state = {"weights": np.ones(25_000_000, np.float32)} if hvd.rank() == 0 else None
+
+    def turn() -> float:
+        start = time.perf_counter()
+        for _ in range(calls):
+            hvd.broadcast_object(state)
+            hvd.barrier()
+        return (time.perf_counter() - start) / calls
+
+    yield turn
+
+
 CALLS = {
     "allreduce": ("`hvd.allreduce_` of 4 KB", allreduce_turns),
     "checkpoint": ("CPU time of `checkpoint.step()`", checkpoint_turns),
+    "object": ("`hvd.broadcast_object` of 100 MB", object_turns),
 }
 
 

@@ -69,7 +69,7 @@ if world.rank() == 0:
         from torch.distributed import TCPStore
 
         (store,) = [each for each in of_rank if each[1] == int(os.environ["MASTER_PORT"])]
-        result["store"] = [store[0], TCPStore(*store).check(["hpc_dl/0/places"])]
+        result["store"] = [store[0], TCPStore(*store).check(["hpc_dl/0/start"])]
     Path("result.json").write_text(json.dumps(result))
 world.allgather_object(0)
 """
@@ -102,7 +102,6 @@ def test_the_ports_of_a_fault_tolerant_job(tmp_path: Path, option: str) -> None:
 @pytest.mark.needs("torch")
 def test_the_store_of_torch_serves_a_client_without_a_secret(tmp_path: Path) -> None:
     found = listeners_of_a_job(tmp_path, "--env=HPC_DL_COMM=torch")
-    # The key that the client has found holds the secret of the ranks' own ports.
     assert found.pop("store") == ["127.0.0.1", True]
     assert found == {"launcher": [], "monitor": [PRIVATE], "rank": [PRIVATE]}
 

@@ -1,0 +1,72 @@
+"""Where a Slurm job's key comes from, and what two jobs on one port of two nodes do."""
+
+import os
+import shutil
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+import two_jobs
+from slurm_cluster import TIMEOUT, Cluster
+from two_jobs import result
+from waiting import wait_until
+
+from hpc_dl.launch.ports import free_port
+
+pytestmark = [pytest.mark.slow, pytest.mark.needs("slurm")]
+
+SHAPE = ("--nodes=2", "--ntasks-per-node=1", "--cpus-per-task=1")
+
+
+@pytest.mark.parametrize("way", ["submit", "supervise", "srun", "srun without a key"])
+def test_a_second_job_on_the_same_port_is_refused(
+    cluster: Cluster, tmp_path: Path, way: str
+) -> None:
+    shutil.copy(two_jobs.__file__, tmp_path)
+    port = str(free_port())
+    nodes = "--nodelist=" + ",".join(cluster.slurm("sinfo", "-hNp", "main", "-o%N").split()[:2])
+    key_file = tmp_path / "key"
+    if way == "srun":
+        key_file.touch(0o600)
+        key_file.write_bytes(os.urandom(32))
+
+    def run(name: str) -> int:
+        script = ("two_jobs.py", name, port)
+        srun = ("srun", "--mpi=none", "--kill-on-bad-exit=1")
+        hpc_dl = (sys.executable, "-m", "hpc_dl.cli")
+        if way == "submit":
+            options = ["--nodes=2", "--tasks-per-node=1", f"--run-dir=run-{name}", "--wait"]
+            settings = ["preflight=false", "mpi=none", "cpus_per_task=1"]
+            options += [*(f"--set={one}" for one in settings), nodes, "--no-snapshot"]
+            command = [*hpc_dl, "submit", *options, *script]
+        elif way == "supervise":
+            line = " ".join([*hpc_dl, "supervise", *srun, sys.executable, *script])
+            (tmp_path / f"{name}.sbatch").write_text(f"#!/bin/bash\n{line}\n")
+            command = ["sbatch", "--wait", "--time=10", *SHAPE, nodes, f"{name}.sbatch"]
+        else:
+            command = [*srun, *SHAPE, nodes, sys.executable, *script]
+        done = cluster.run(command, folder=tmp_path, HPC_DL_SECRET_FILE=str(key_file))
+        (tmp_path / f"{name}.err").write_text(done.stdout + done.stderr)
+        return done.returncode
+
+    with ThreadPoolExecutor(1) as beside:
+        first = beside.submit(run, "first")
+        try:
+            wait_until(lambda: result(tmp_path, "first.1") or first.done(), TIMEOUT)
+            assert result(tmp_path, "first.1").startswith("running"), result(tmp_path, "first.err")
+            assert run("second") != 0
+        finally:
+            (tmp_path / "enough").touch()
+        assert first.result() == 0, result(tmp_path, "first.err")
+    assert result(tmp_path, "first.0") == result(tmp_path, "first.1")
+    key = result(tmp_path, "first.0").removeprefix("finished with key ")
+    refusal = result(tmp_path, "second.1")
+    if way == "srun without a key":
+        assert key == "none"
+        assert result(tmp_path, "first.err").count("runs without a key") == 1
+        assert f":{port} belongs to another job" in refusal
+    else:
+        assert len(key) == 64
+        assert f":{port} belongs to a job with another key" in refusal
+    assert "its own MASTER_PORT" in refusal

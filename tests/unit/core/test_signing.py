@@ -1,0 +1,184 @@
+"""The job's key, its file, and the signatures of pickles and handshakes."""
+
+import os
+import pickle
+import re
+import socket
+import subprocess
+import sys
+import threading
+from collections import Counter
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from hpc_dl.core import connection, key_file, signing
+from hpc_dl.core.key_file import SECRET_FILE, find_key
+from hpc_dl.core.launcher_env import LAUNCH_SECRET, ROSTER_SECRET
+from hpc_dl.core.signing import dumps, job_key, loads
+from hpc_dl.errors import HpcDlError, OptionError
+from hpc_dl.launch.driver.request import Request, plan_job
+
+ROOT = Path(__file__).parents[3]
+
+
+@pytest.fixture(autouse=True)
+def _outside_a_job(monkeypatch):
+    monkeypatch.setattr(signing, "_adopted", b"")
+    of_slurm = [name for name in os.environ if name.startswith("SLURM_")]
+    for name in (LAUNCH_SECRET, ROSTER_SECRET, SECRET_FILE, "GROUP_WORLD_SIZE", *of_slurm):
+        monkeypatch.delenv(name, raising=False)
+
+
+@pytest.fixture
+def path(tmp_path, monkeypatch):
+    path = tmp_path / "key"
+    path.touch(0o600)
+    path.write_bytes(os.urandom(32))
+    monkeypatch.setenv(SECRET_FILE, str(path))
+    return path
+
+
+def test_a_message_with_a_wrong_signature_is_never_unpickled(monkeypatch):
+    monkeypatch.setenv(LAUNCH_SECRET, "this job")
+    value = Counter("aab")
+    signed = bytes(dumps(value))
+    assert loads(signed) == value
+    flipped = [signed[:n] + bytes([signed[n] ^ 1]) + signed[n + 1 :] for n in range(len(signed))]
+    loaded = []
+    for wrong in (b"", pickle.dumps(value), dumps(value, key=b"other"), signed[:-1], *flipped):
+        with pytest.raises(HpcDlError, match="not signed with this job's key"):
+            loads(wrong, loaded.append)
+    assert not loaded
+
+
+def test_a_job_without_a_key_sends_plain_pickles():
+    assert job_key() == b""
+    assert bytes(dumps([1])) == pickle.dumps([1])
+    assert loads(pickle.dumps([1])) == [1]
+
+
+def test_each_launch_draws_a_key_and_inherits_none(tmp_path):
+    (tmp_path / "train.py").touch()
+    request = Request(str(tmp_path / "train.py"))
+    jobs = [plan_job(request, None, {LAUNCH_SECRET: "outer"}) for _ in range(2)]
+    assert len({"outer", *(job.environment[LAUNCH_SECRET] for job in jobs)}) == 3
+
+
+def test_the_launchers_key_precedes_the_file(path, monkeypatch):
+    from_file = find_key(2)
+    monkeypatch.setenv(LAUNCH_SECRET, "drawn")
+    assert b"" != from_file != find_key(2) == job_key()
+
+
+@pytest.mark.parametrize(
+    ("spoil", "problem"),
+    [
+        (lambda path: path.chmod(0o640), "mode 640"),
+        (lambda path: path.chmod(0o604), "mode 604"),
+        (lambda path: path.chmod(0o620), "mode 620"),
+        (lambda path: path.write_text("\n"), "fewer than 16 bytes"),
+        (lambda path: (path.unlink(), path.mkdir(0o700)), "directory"),
+        (lambda path: (path.unlink(), os.mkfifo(path, 0o600)), "not a regular file"),
+    ],
+)
+def test_a_key_file_that_is_not_a_private_secret_is_refused(path, spoil, problem):
+    spoil(path)
+    with pytest.raises(OptionError, match=f"{SECRET_FILE} names {path}.*{problem}"):
+        find_key(2)
+
+
+def test_the_key_file_of_another_user_is_refused(path, monkeypatch):
+    if os.geteuid() == 0:
+        os.chown(path, 12345, -1)
+    else:
+        monkeypatch.setattr(os, "geteuid", lambda: os.getuid() + 1)
+    with pytest.raises(OptionError, match="another user"):
+        find_key(2)
+
+
+def test_the_warning_about_a_missing_file_says_how_to_create_it(path, caplog):
+    path.unlink()
+    assert find_key(2) == b""
+    key_file.warn_if_missing()
+    subprocess.run(re.findall("`(.*)`", caplog.text)[0], shell=True, check=True, timeout=60)
+    assert len(find_key(2)) == 32
+
+
+@pytest.mark.parametrize(
+    ("tasks", "agents", "distinct"),
+    [("8", "", 3), ("2", "2", 3), ("1", "2", 1), ("4", "", 1)],
+    ids=["srun", "srun torchrun", "an srun for each agent", "an srun for each node"],
+)
+def test_the_ids_of_a_step_count_if_it_has_all_ranks(path, monkeypatch, tasks, agents, distinct):
+    monkeypatch.setenv("SLURM_STEP_NUM_TASKS", tasks)
+    monkeypatch.setenv("GROUP_WORLD_SIZE", agents)
+    keys = set()
+    for job, step in (("7", "0"), ("7", "0"), ("7", "1"), ("8", "0")):
+        monkeypatch.setenv("SLURM_JOB_ID", job)
+        monkeypatch.setenv("SLURM_STEP_ID", step)
+        keys.add(find_key(8))
+    assert len(keys) == distinct
+
+
+def test_a_handshake_holds_only_for_the_listener_that_was_called():
+    served = threading.Semaphore(0)
+    listener = connection.AuthenticatedListener("127.0.0.1", "secret", lambda _: served.release())
+
+    def copy(source, dest):
+        with suppress(OSError):
+            while data := source.recv(64):
+                dest.sendall(data)
+
+    def forward():
+        with relay.accept()[0] as near, socket.create_connection(address) as far:
+            threading.Thread(target=copy, args=(near, far), daemon=True).start()
+            copy(far, near)
+
+    address = "127.0.0.1", listener.port
+    with socket.create_server(("127.0.0.1", 0)) as relay:
+        thread = threading.Thread(target=forward, daemon=True)
+        thread.start()
+        with pytest.raises(ConnectionError, match="forwarded"):
+            connection.connect(*relay.getsockname(), b"secret")
+        thread.join(60)
+    assert not served.acquire(blocking=False)
+    with connection.connect(*address, b"secret"):
+        assert served.acquire(timeout=60)
+    listener.close()
+
+
+def test_only_loads_and_its_two_readers_of_tensors_unpickle():
+    """Ruff cannot follow a module through a variable, and exempts every ``patches.py``."""
+    unpickles = re.compile(
+        r"pickle\.(loads?|Unpickler)\b|(?<!`)torch\.load\(|allow_pickle=True"
+        r"|dist(ributed)?\.\w+_object(_list)?\("
+    )
+    found = {
+        path.relative_to(ROOT).as_posix(): count
+        for path in (ROOT / "hpc_dl").rglob("*.py")
+        if (count := len(unpickles.findall(path.read_text())))
+    }
+    assert found == {
+        "hpc_dl/core/signing.py": 1,
+        "hpc_dl/world/devices.py": 2,
+        "hpc_dl/torch/zero/optimizer.py": 1,
+    }
+
+
+@pytest.mark.system
+@pytest.mark.parametrize(
+    "call", ["pickle.loads", "pickle.Unpickler", "torch.load", "dist.all_gather_object"]
+)
+def test_the_linter_rejects_other_ways_to_unpickle(call):
+    done = subprocess.run(
+        [sys.executable, "-m", "ruff", "check", "--stdin-filename=hpc_dl/world/new.py"],
+        input=f"import pickle\nimport torch\nimport torch.distributed as dist\n{call}(0)\n",
+        cwd=ROOT,
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
+    )
+    assert "TID251" in done.stdout, done.stderr
