@@ -10,6 +10,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 import hpc_dl.torch as hvd
+from hpc_dl.comm.torch.json_gather import allgather_json
 
 pytestmark = [
     pytest.mark.system,
@@ -179,6 +180,12 @@ def test_averages_also_of_integers(groups):
         dist.all_reduce(numbers, dist.ReduceOp.AVG)
         expected = (dist.get_world_size() + 1) / 2
         assert numbers.item() == (expected if kind.is_floating_point else int(expected))
+
+
+def test_plain_data_is_gathered_without_pickle(groups):
+    expected = [{"é": "x" * rank} for rank in range(dist.get_world_size())]
+    for group in (None, *groups):
+        assert allgather_json(expected[dist.get_rank()], group) == expected
 
 
 def test_objects_messages_and_barriers(groups):

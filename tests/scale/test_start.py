@@ -55,7 +55,8 @@ def test_a_rank_starts_with_a_constant_number_of_store_operations(size, role):
     assert store.operations.total() <= 16, store.operations  # This rank is the last to arrive.
     assert used.sockets <= 1
     assert used.threads <= 3
-    assert used.lines < 12 * size + 1000  # It reads the table of all ranks once.
+    # It reads the table of all ranks once, and as the last to arrive, verifies their two entries.
+    assert used.lines < (12 + 2 * 3) * size + 1000
     assert len(store.get("places")) + len(store.get("address")) < 6 * size + 1000
 
 

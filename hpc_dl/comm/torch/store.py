@@ -502,10 +502,13 @@ def _join(job: JobIdentity) -> JobIdentity:
         world = start.entered_by(job)
         fits = start.size == job.size
         if fits and not hmac.compare_digest(start.proof, start.signed(job.key).proof):
-            theirs = "no key" if not start.has_key else "another key" if job.key else "a key"
-            own = "has one" if job.key else "has none"
-            problem = f"belongs to a job with {theirs}, and rank {job.rank} {own}"
-            raise _other_key(job.store, problem)
+            if not job.key:
+                theirs = f"a key, but rank {job.rank} has none"
+            elif not start.has_key:
+                theirs = f"no key, but rank {job.rank} has one"
+            else:
+                theirs = f"another key, so rank {job.rank} cannot join"
+            raise _other_key(job.store, f"belongs to a job with {theirs}")
         if not fits or world.store.add(f"place {job.rank}", 1) > 1:
             _refuse_unless_restarted(job, start)
         elif not _is_hosted_by_torchrun() or _is_current(world):
@@ -593,14 +596,15 @@ def _tag(key: bytes, entry: bytes) -> bytes:
     return hashlib.blake2s(entry, key=key, digest_size=_TAG_DIGITS // 2).hexdigest().encode()
 
 
+def _is_signed(key: bytes, line: bytes) -> bool:
+    return hmac.compare_digest(line[:_TAG_DIGITS], _tag(key, line[_TAG_DIGITS:]))
+
+
 def _announced(job: JobIdentity, label: str) -> dict[int, str]:
     """Return the texts that have a valid signature, by rank."""
     key = signature(job.key, f"entry of {label}")
-    entries = [
-        entry
-        for line in job.store.get(f"{label}/texts").splitlines()
-        if hmac.compare_digest(line[:_TAG_DIGITS], _tag(key, entry := line[_TAG_DIGITS:]))
-    ]
+    lines = job.store.get(f"{label}/texts").splitlines()
+    entries = [line[_TAG_DIGITS:] for line in lines if _is_signed(key, line)]
     return dict(json.loads(b"[%s]" % b",".join(entries)))
 
 

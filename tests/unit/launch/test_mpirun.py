@@ -242,7 +242,8 @@ def test_variables_of_the_user_are_exported_to_all_ranks(tmp_path: Path) -> None
     exported = [
         name for flag, name in zip(job.command, job.command[1:], strict=False) if flag == "-x"
     ]
-    assert set(exported) == {SOCKET, EXPECTED_SIZE, LAUNCH_PORT, "OMP_NUM_THREADS", "A"}
+    own = {SOCKET, EXPECTED_SIZE, LAUNCH_PORT, "HPC_DL_LAUNCH_SECRET", "OMP_NUM_THREADS"}
+    assert set(exported) == {*own, "A"}
     assert job.environment["A"] == "1"
     assert job.command.index("--tag") < job.command.index(sys.executable)
 
