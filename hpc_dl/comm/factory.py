@@ -9,7 +9,6 @@ import importlib.util
 import inspect
 import logging
 import os
-import secrets
 import socket
 import sys
 from collections.abc import Callable, Iterator, Mapping
@@ -28,12 +27,11 @@ from hpc_dl.comm.choice import (
     horovod_is_replaced,
     installed_horovod,
 )
-from hpc_dl.comm.protocol import Array, Communicator
+from hpc_dl.comm.protocol import Communicator
 from hpc_dl.comm.serial import ChildCommunicator, SerialCommunicator
 from hpc_dl.core.launcher_env import (
     COMM,
     ELASTIC,
-    LAUNCH_SECRET,
     find_launcher,
     find_outer_launchers,
     find_place,
@@ -43,7 +41,7 @@ from hpc_dl.core.launcher_env import (
 )
 from hpc_dl.core.lazy import is_instance
 from hpc_dl.core.patches import freeze_garbage_in_forks
-from hpc_dl.core.signing import KEY_BYTES, adopt_key, job_key, launcher_key
+from hpc_dl.core.signing import broadcast_key
 from hpc_dl.core.spec import check_options, parse
 from hpc_dl.core.stopping.shutdown import at_clean_exit
 from hpc_dl.errors import LaunchError, MissingComponentError, OptionError
@@ -114,26 +112,7 @@ def share_key(communicator: Communicator) -> None:
     """Give all ranks of a job over MPI one key. The other communicators have one already."""
     is_mpi = is_instance(communicator, "hpc_dl.comm.mpi.communicator", "MpiCommunicator")
     if is_mpi and communicator.size > 1:
-        broadcast_key(communicator.rank, lambda row: communicator.broadcast(row, 0))
-
-
-def broadcast_key(rank: int, broadcast: Callable[[Array], object]) -> None:
-    """Adopt rank 0's key, which it draws if it has none, through an in-place broadcast over MPI.
-
-    Raises:
-        LaunchError: Launchers have given this rank and rank 0 different keys.
-    """
-    given = launcher_key()
-    own = job_key() or secrets.token_bytes(KEY_BYTES)
-    row = np.array([bool(given), *own], np.uint8)
-    broadcast(row)
-    key = row[1:].tobytes()
-    if row[0] and given and key != own:
-        raise LaunchError(
-            f"rank {rank} and rank 0 have different values of {LAUNCH_SECRET}; give all ranks the "
-            "same one, or unset it, so that MPI broadcasts a key"
-        )
-    adopt_key(key)
+        broadcast_key(communicator.rank, lambda row: communicator.broadcast(np.asarray(row), 0))
 
 
 def _check_size(communicator: Communicator) -> None:

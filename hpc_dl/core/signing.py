@@ -7,11 +7,12 @@ import hmac
 import io
 import os
 import pickle
+import secrets
 from collections.abc import Callable
 from typing import Any
 
 from hpc_dl.core.launcher_env import LAUNCH_SECRET, ROSTER_SECRET
-from hpc_dl.errors import HpcDlError
+from hpc_dl.errors import HpcDlError, LaunchError
 
 #: The length of a key, and of a signature.
 KEY_BYTES = 32
@@ -25,7 +26,7 @@ def signature(key: bytes, purpose: str, data: bytes | memoryview = b"") -> bytes
     return digest.digest()
 
 
-def launcher_key() -> bytes:
+def _launcher_key() -> bytes:
     """Return the key that the launcher has put in the environment, or empty bytes."""
     text = os.environ.get(ROSTER_SECRET) or os.environ.get(LAUNCH_SECRET)
     return signature(os.fsencode(text), "job") if text else b""
@@ -33,13 +34,31 @@ def launcher_key() -> bytes:
 
 def job_key() -> bytes:
     """Return the key of this process's job, or empty bytes if it has none."""
-    return _adopted or launcher_key()
+    return _adopted or _launcher_key()
 
 
 def adopt_key(key: bytes) -> None:
     """Make ``key`` the job's key, once all of its ranks have it."""
     global _adopted
     _adopted = key
+
+
+def broadcast_key(rank: int, broadcast: Callable[[memoryview], object]) -> None:
+    """Adopt rank 0's key, which it draws if it has none, through an in-place broadcast over MPI.
+
+    Raises:
+        LaunchError: Launchers have given this rank and rank 0 different keys.
+    """
+    is_given = bool(_launcher_key())
+    own = job_key() or secrets.token_bytes(KEY_BYTES)
+    row = bytearray([is_given, *own])
+    broadcast(memoryview(row))
+    if row[0] and is_given and row[1:] != own:
+        raise LaunchError(
+            f"rank {rank} and rank 0 have different values of {LAUNCH_SECRET}; give all ranks the "
+            "same one, or unset it, so that MPI broadcasts a key"
+        )
+    adopt_key(bytes(row[1:]))
 
 
 def dumps(

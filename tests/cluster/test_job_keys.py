@@ -19,15 +19,17 @@ pytestmark = [pytest.mark.slow, pytest.mark.needs("slurm")]
 SHAPE = ("--nodes=2", "--ntasks-per-node=1", "--cpus-per-task=1")
 
 
-@pytest.mark.parametrize("way", ["submit", "supervise", "srun", "srun without a key"])
+@pytest.mark.parametrize(
+    "way", ["submit", "supervise", "srun", "srun without a key", "srun torchrun"]
+)
 def test_a_second_job_on_the_same_port_is_refused(
     cluster: Cluster, tmp_path: Path, way: str
 ) -> None:
     shutil.copy(two_jobs.__file__, tmp_path)
     port = str(free_port())
-    nodes = "--nodelist=" + ",".join(cluster.slurm("sinfo", "-hNp", "main", "-o%N").split()[:2])
+    nodes = "--nodelist=" + ",".join(cluster.nodes[:2])
     key_file = tmp_path / "key"
-    if way == "srun":
+    if way in ("srun", "srun torchrun"):
         key_file.touch(0o600)
         key_file.write_bytes(os.urandom(32))
 
@@ -44,6 +46,12 @@ def test_a_second_job_on_the_same_port_is_refused(
             line = " ".join([*hpc_dl, "supervise", *srun, sys.executable, *script])
             (tmp_path / f"{name}.sbatch").write_text(f"#!/bin/bash\n{line}\n")
             command = ["sbatch", "--wait", "--time=10", *SHAPE, nodes, f"{name}.sbatch"]
+        elif way == "srun torchrun":
+            where = f"--master-addr={cluster.nodes[0]} --master-port={port}"
+            agent = f"-m torch.distributed.run --nnodes=2 --node-rank=$SLURM_NODEID {where}"
+            line = f"exec {sys.executable} {agent} two_jobs.py {name}"
+            # The second job's first agent finds the port taken, which must not end the other one.
+            command = [*srun[:2], *SHAPE, nodes, "sh", "-c", line]
         else:
             command = [*srun, *SHAPE, nodes, sys.executable, *script]
         done = cluster.run(command, folder=tmp_path, HPC_DL_SECRET_FILE=str(key_file))

@@ -76,6 +76,7 @@ def run_beside(folder: Path, first: list["subprocess.Popen[bytes]"], second: Cal
 
 
 @pytest.mark.needs("torch")
+@pytest.mark.promise("If a job has a key, another unprivileged user cannot join")
 def test_a_second_launch_on_the_same_port_is_refused(start: Start, tmp_path: Path) -> None:
     port = free_port()
     first = start(*LAUNCH, two_jobs.__file__, "first", MASTER_PORT=port)

@@ -2,10 +2,9 @@
 
 import numpy as np
 
-from hpc_dl.comm.factory import broadcast_key
 from hpc_dl.comm.horovod.base import OverHorovod
 from hpc_dl.core.key_file import SAME_KEY, find_key, warn_if_missing
-from hpc_dl.core.signing import adopt_key, signature
+from hpc_dl.core.signing import adopt_key, broadcast_key, signature
 from hpc_dl.core.text import list_ranks
 from hpc_dl.errors import LaunchError
 
@@ -20,7 +19,7 @@ def agree_on_key(world: OverHorovod, framework: str) -> None:
     # rank with another key is noticed only at the first object that it sends or receives.
     may_communicate = framework == "torch"
     if may_communicate and world.hvd.mpi_enabled():
-        broadcast_key(world.rank, lambda row: world.broadcast(row, 0))
+        broadcast_key(world.rank, lambda row: world.broadcast(np.asarray(row), 0))
         return
     # horovodrun's rendezvous is open to anyone, so its ranks cannot be trusted with a key.
     key = find_key(world.size)

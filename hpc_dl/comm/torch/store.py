@@ -27,13 +27,12 @@ import numpy as np
 import torch.distributed
 
 from hpc_dl.comm.choice import reaches_mpi
-from hpc_dl.comm.factory import broadcast_key
 from hpc_dl.core.framework_variables import framework_variables
 from hpc_dl.core.key_file import SAME_KEY, find_key, warn_if_missing
 from hpc_dl.core.launcher_env import find_launcher, find_place, start_timeout
 from hpc_dl.core.network import check_address
 from hpc_dl.core.resources import raise_open_file_limit
-from hpc_dl.core.signing import KEY_BYTES, adopt_key, signature
+from hpc_dl.core.signing import KEY_BYTES, adopt_key, broadcast_key, signature
 from hpc_dl.core.text import list_ranks
 from hpc_dl.errors import LaunchError, OptionError
 
