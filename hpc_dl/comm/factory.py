@@ -15,6 +15,8 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
+import numpy as np
+
 from hpc_dl.comm import stall
 from hpc_dl.comm.base import warn_once
 from hpc_dl.comm.choice import (
@@ -37,7 +39,9 @@ from hpc_dl.core.launcher_env import (
     process_group_size,
     state_of_parent,
 )
+from hpc_dl.core.lazy import is_instance
 from hpc_dl.core.patches import freeze_garbage_in_forks
+from hpc_dl.core.signing import broadcast_key
 from hpc_dl.core.spec import check_options, parse
 from hpc_dl.core.stopping.shutdown import at_clean_exit
 from hpc_dl.errors import LaunchError, MissingComponentError, OptionError
@@ -98,9 +102,17 @@ def make(spec: str = "auto", framework: str | None = None) -> tuple[Communicator
             raise
         return SerialCommunicator(), Choice("serial", f"one rank needs no MPI: {error}")
     _check_size(communicator)
+    share_key(communicator)
     if parsed.name == "horovod" and communicator.name != "horovod":
         choice = Choice(communicator.name, _NO_THREADS)
     return communicator, choice
+
+
+def share_key(communicator: Communicator) -> None:
+    """Give all ranks of a job over MPI one key. The other communicators have one already."""
+    is_mpi = is_instance(communicator, "hpc_dl.comm.mpi.communicator", "MpiCommunicator")
+    if is_mpi and communicator.size > 1:
+        broadcast_key(communicator.rank, lambda row: communicator.broadcast(np.asarray(row), 0))
 
 
 def _check_size(communicator: Communicator) -> None:
