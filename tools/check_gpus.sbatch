@@ -3,7 +3,7 @@
 # Activate an environment with a GPU build of torch and the extras jobs and test. Then run
 #     sbatch [--account=... --partition=...] tools/check_gpus.sbatch [PYTEST ARGUMENTS]
 # at the top of a clone that both nodes share. Nothing is installed or downloaded.
-# Most device tests need the site's mpirun and mpi4py, and are skipped without an mpirun.
+# Without an mpirun, the device tests run over torch, and those of MPI and Horovod are skipped.
 # With a GPU build of TensorFlow, they test it over MPI and torch's NCCL, and also over Horovod's
 # after `make gpu-horovod GPU_PYTHON=python3`.
 # srun uses the site's MPI plugin; SLURM_MPI_TYPE selects another one from `srun --mpi=list`.

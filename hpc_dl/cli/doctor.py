@@ -25,10 +25,11 @@ from hpc_dl.core.gpu_errors import explain_gpu_error
 from hpc_dl.core.launcher_env import AS_HOROVOD, find_place
 from hpc_dl.core.programs import program_output
 from hpc_dl.core.resources import cores
-from hpc_dl.errors import HpcDlError
+from hpc_dl.errors import HpcDlError, MissingComponentError
+from hpc_dl.health.devices import REMEDY, find_gpus
 from hpc_dl.horovod_build import installed, toolchain, wheel_cache
 from hpc_dl.launch.driver.job_result import TIMED_OUT
-from hpc_dl.launch.driver.mpirun import Family, Mpirun, find_mpirun, mpi_family
+from hpc_dl.launch.driver.mpirun import MPIRUN_VARIABLE, Family, Mpirun, find_mpirun, mpi_family
 from hpc_dl.launch.driver.request import Request, launch
 from hpc_dl.preflight.site import check_profile
 
@@ -149,7 +150,7 @@ def run_checks() -> Iterator[Finding]:
     yield library
     if isinstance(mpirun, Mpirun) and library.state == "ok":
         yield from _check_same_mpi(mpirun, library.value)
-    yield from _check_horovod_and_allreduce(frameworks, isinstance(mpirun, Mpirun))
+    yield from _check_horovod_and_allreduce(frameworks, mpirun)
     yield from _check_patches()
 
 
@@ -235,21 +236,47 @@ def _check_patches() -> Iterator[Finding]:
 
 
 def _check_gpus(frameworks: list[toolchain.Framework]) -> Iterator[Finding]:
-    if any(f.name == "torch" and (f.rocm or _has_other_accelerator(f)) for f in frameworks):
-        yield _check_other_gpus()
-        return
-    listed = program_output(["nvidia-smi", "--query-gpu=name,memory.total,driver_version",
-                      "--format=csv,noheader"])  # fmt: skip
-    if not listed:
-        yield Finding("GPUs", "none (no working nvidia-smi)", "absent")
-        return
-    for number, line in enumerate(listed.splitlines()):
-        yield Finding(f"GPU {number}", line.strip())
-    if any(framework.name == "torch" and framework.cuda for framework in frameworks):
+    """Report the GPUs that this node has, and then those that the frameworks can use."""
+    warnings: list[str] = []
+    gpus, problems = find_gpus(warn=warnings.append)
+    for problem in problems:
+        value, _, remedy = problem.rpartition("; ")
+        yield Finding("GPUs", value, "broken", remedy)
+    for warning in warnings:
+        yield Finding("GPUs", warning, "absent")
+    if gpus == [] and not problems:
+        yield Finding("GPUs", "none", "absent")
+    vendor = gpus[0].vendor if gpus else ""
+    details = _nvidia_details() if vendor == "NVIDIA" else {}
+    for number, gpu in enumerate(gpus or ()):
+        value = gpu.name + details.get(gpu.uuid, "")
+        if gpu.fault:
+            yield Finding(f"GPU {number}", f"{value}: it {gpu.fault}", "broken", REMEDY)
+        else:
+            yield Finding(f"GPU {number}", value)
+    torch = next((framework for framework in frameworks if framework.name == "torch"), None)
+    if torch and torch.cuda and vendor == "NVIDIA":
         yield _check_cuda_in_torch()
-    elif frameworks and not any(framework.cuda for framework in frameworks):
-        remedy = "this machine has GPUs: install the CUDA build of your framework to use them"
-        yield Finding("GPUs in frameworks", "none: CPU builds", "absent", remedy)
+    elif torch and (torch.rocm or _has_other_accelerator(torch) or vendor in ("AMD", "Intel")):
+        yield _check_other_gpus(vendor)
+    elif vendor and frameworks:
+        is_usable = {"NVIDIA": any(f.cuda for f in frameworks), "AMD": frameworks[-1].rocm}
+        if not is_usable.get(vendor, toolchain.module_version("intel_extension_for_tensorflow")):
+            remedy = _explain_unseen_gpus(frameworks[0].name, vendor)
+            yield Finding("GPUs in frameworks", "none", "absent", remedy)
+
+
+def _nvidia_details() -> dict[str, str]:
+    """Return the memory and the driver version of each GPU as a suffix of its name, by UUID."""
+    query = ["nvidia-smi", "--query-gpu=uuid,memory.total,driver_version", "--format=csv,noheader"]
+    rows = (line.partition(",") for line in program_output(query).splitlines())
+    return {uuid: comma + rest for uuid, comma, rest in rows}
+
+
+def _explain_unseen_gpus(framework: str, vendor: str) -> str:
+    from hpc_dl.comm.cuda_builds import explain_unseen_gpus  # This imports NumPy.
+
+    return f"{framework} cannot use these GPUs. {explain_unseen_gpus(framework, vendor)}"
 
 
 def _check_cuda_in_torch() -> Finding:
@@ -277,7 +304,7 @@ def _has_other_accelerator(torch: toolchain.Framework) -> bool:
     return torch.version.endswith("+xpu") or bool(plugins and not torch.cuda)
 
 
-def _check_other_gpus() -> Finding:
+def _check_other_gpus(vendor: str) -> Finding:
     ask = (
         "import torch; from hpc_dl.core.arrays import gpu_module; gpus = gpu_module(); "
         "gpus and print(*map(gpus.get_device_name, range(gpus.device_count())), sep=', ')"
@@ -289,6 +316,8 @@ def _check_other_gpus() -> Finding:
         "if this machine has GPUs, their driver is missing, or a variable such as "
         "ROCR_VISIBLE_DEVICES or ZE_AFFINITY_MASK hides them"
     )
+    if vendor:
+        remedy = _explain_unseen_gpus("torch", vendor)
     return Finding("GPUs in PyTorch", "none", "absent", remedy)
 
 
@@ -313,10 +342,10 @@ def _find_mpirun() -> Mpirun | Finding:
     try:
         return find_mpirun()
     except HpcDlError as error:
-        if shutil.which("srun") and not os.environ.get("HPC_DL_MPIRUN"):  # as on Cray systems
-            remedy = "only `hpc-dl launch` needs it; check a job with `srun hpc-dl preflight`"
-            return Finding("mpirun", "not found, so no all-reduce was run", "absent", remedy)
-        return Finding("mpirun", "not found", "broken", str(error))
+        if isinstance(error, MissingComponentError) and not os.environ.get(MPIRUN_VARIABLE):
+            remedy = "only `hpc-dl launch --hosts`, and scripts that call MPI or Horovod, need it"
+            return Finding("mpirun", "not found", "absent", remedy)  # as on Cray systems
+        return Finding("mpirun", "does not work", "broken", str(error))
 
 
 def _mpirun_finding(mpirun: Mpirun) -> Finding:
@@ -384,11 +413,12 @@ def _reinstall_advice(family: Family, mpirun: Mpirun) -> str | None:
 
 
 def _check_horovod_and_allreduce(
-    frameworks: list[toolchain.Framework], can_launch: bool
+    frameworks: list[toolchain.Framework], mpirun: Mpirun | Finding
 ) -> Iterator[Finding]:
+    has_mpirun = isinstance(mpirun, Mpirun)
     # Loading Horovod takes seconds, and the two-rank check does it anyway.
     folder = wheel_cache.default_folder(os.environ)
-    state = installed.find_status(folder, os.environ, load=not can_launch)
+    state = installed.find_status(folder, os.environ, load=not has_mpirun)
     if state.version is None:
         remedy = "optional; to use Horovod's collectives, run hpc-dl horovod build"
         yield Finding("Horovod", "not installed", "absent", remedy)
@@ -401,11 +431,11 @@ def _check_horovod_and_allreduce(
         yield Finding("Horovod", f"{state.version}, compiled for {built or 'no framework'}")
     for problem in state.problems:
         yield Finding("Horovod", problem, "broken", "hpc-dl horovod build")
-    if not can_launch:
+    if isinstance(mpirun, Finding) and mpirun.state == "broken":
         return
     yield check_allreduce("auto", frameworks[0].name if frameworks else None)
     for name, framework in state.frameworks.items():
-        if framework.built_for and framework.installed and not framework.problem:
+        if has_mpirun and framework.built_for and framework.installed and not framework.problem:
             yield check_allreduce("horovod", name)
 
 

@@ -1,12 +1,11 @@
 """Select the default communicator from the launcher and the installed libraries."""
 
-import ctypes
 import functools
 import importlib.util
 import os
 import re
+import shutil
 import sys
-from contextlib import suppress
 from importlib.machinery import PathFinder
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -17,6 +16,7 @@ from hpc_dl.core.launcher_env import (
     COMM,
     ELASTIC,
     FLUX,
+    LOCAL_ROSTER,
     ROSTER,
     Launcher,
     find_launcher,
@@ -65,6 +65,10 @@ def choose(framework: str | None = None) -> Choice:
         launcher = starter._replace(mpi=False)
     if (launcher is None or not launcher.mpi) and process_group_size() > 1:
         return Choice("torch", "the script has initialized a process group")
+    if launcher is not None and launcher.name == "hpc-dl launch" and LOCAL_ROSTER in os.environ:
+        if importlib.util.find_spec("torch") is None:
+            return Choice("tcp", "there is no mpirun, and torch is not installed")
+        return Choice("torch", "there is no mpirun", is_usual=True)
     if launcher is None:
         return Choice("serial", f"started without a launcher{_idle_tasks()}")
     horovod = installed_horovod()
@@ -225,24 +229,9 @@ def has_gpu(framework: str | None) -> bool:
     return False
 
 
-#: Values of CUDA_VISIBLE_DEVICES that hide all GPUs on purpose. The last one is Slurm's.
-_NO_GPUS = ("", "-1", "NoDevFiles")
-
-
-def count_node_gpus() -> int:
-    """Return the number of NVIDIA GPUs on this node, or 0 if the job hides them all.
-
-    NVML does not initialize CUDA, so the script may still fork.
-    """
-    if os.environ.get("CUDA_VISIBLE_DEVICES") in _NO_GPUS:
-        return 0
-    count = ctypes.c_uint()
-    with suppress(OSError, AttributeError):
-        nvml = ctypes.CDLL("libnvidia-ml.so.1")
-        if nvml.nvmlInit_v2() == 0:
-            nvml.nvmlDeviceGetCount_v2(ctypes.byref(count))
-            nvml.nvmlShutdown()
-    return count.value
+def has_gpu_driver() -> bool:
+    """Return whether `hpc_dl.health.devices` has anything to ask, without importing it."""
+    return any(map(shutil.which, ("nvidia-smi", "xpu-smi"))) or os.path.isdir("/sys/class/kfd")
 
 
 #: torch's built-in backends, for versions before 2.6, which cannot be queried. RCCL is registered

@@ -13,9 +13,12 @@ import sys
 from contextlib import suppress
 from importlib.machinery import PathFinder
 from pathlib import Path
+from typing import NamedTuple
 
-from hpc_dl.comm.choice import count_node_gpus, has_gpu, installed_horovod
+from hpc_dl.comm.choice import has_gpu, has_gpu_driver, installed_horovod
+from hpc_dl.core.framework_variables import VISIBLE_DEVICES
 from hpc_dl.core.launcher_env import COMM, find_launcher
+from hpc_dl.health.devices import Gpu, find_gpus
 
 log = logging.getLogger("hpc_dl")
 
@@ -24,30 +27,72 @@ _BUILD_FILES = {
     "torch": ("version.py", r"^cuda\b[^=\n]*="),
     "tensorflow": ("python/platform/build_info.py", r"['\"]cuda_version['\"]\s*[:,]"),
 }
+#: Values of CUDA_VISIBLE_DEVICES that hide all GPUs on purpose. The last one is Slurm's.
+_NO_GPUS = ("", "-1", "NoDevFiles")
+#: Seconds for which the start of a script waits for the GPU driver.
+_QUERY_TIMEOUT = 30.0
+
+
+class _Platform(NamedTuple):
+    """The software through which frameworks use a vendor's GPUs."""
+
+    name: str
+    mark: str
+    """A pattern in the build file of a framework that is built for this platform."""
+    masks: tuple[str, ...]
+    """The variables that hide GPUs."""
+    device: str
+
+
+_PLATFORMS = {
+    "NVIDIA": _Platform(
+        "CUDA",
+        rf"({'|'.join(key for _, key in _BUILD_FILES.values())})\s*['\"]\d",
+        ("CUDA_VISIBLE_DEVICES",),
+        "/dev/nvidiactl",
+    ),
+    "AMD": _Platform(
+        "ROCm", r"^hip\b[^=\n]*=\s*['\"]|is_rocm_build\W+True", VISIBLE_DEVICES, "/dev/kfd"
+    ),
+    "Intel": _Platform("XPU", r"^xpu\b[^=\n]*=\s*['\"]|\+xpu", ("ZE_AFFINITY_MASK",), "/dev/dri"),
+}
+
+
+def _build_file(framework: str) -> str:
+    """Return the text that describes a framework's build, without importing the framework."""
+    found = PathFinder.find_spec(framework)
+    if found is None or found.origin is None:
+        return ""
+    try:
+        return (Path(found.origin).parent / _BUILD_FILES[framework][0]).read_text(errors="replace")
+    except OSError:
+        return ""
 
 
 def cuda_major(framework: str) -> int | None:
     """Return the major CUDA version of a framework without importing it; None for other builds."""
-    found = PathFinder.find_spec(framework)
-    if found is None or found.origin is None:
-        return None
-    file, key = _BUILD_FILES[framework]
-    try:
-        text = (Path(found.origin).parent / file).read_text(errors="replace")
-    except OSError:
-        return None
-    version = re.search(rf"{key}\s*['\"](\d+)", text, re.MULTILINE)
+    key = _BUILD_FILES[framework][1]
+    version = re.search(rf"{key}\s*['\"](\d+)", _build_file(framework), re.MULTILINE)
     return int(version[1]) if version else None
 
 
-@functools.cache
-def warn_of_unseen_gpus(framework: str) -> None:
-    """Warn once, with the likely cause, if this node has GPUs and the framework sees none."""
-    if has_gpu(framework) or not (count := count_node_gpus()):
-        return
+def node_gpus() -> list[Gpu]:
+    """Return the GPUs of this node, or none if the job hides them all on purpose."""
+    if os.environ.get("CUDA_VISIBLE_DEVICES") in _NO_GPUS or not has_gpu_driver():
+        return []
+    gpus = find_gpus(timeout=_QUERY_TIMEOUT, quick=True)[0] or []
+    hides_amd = any(os.environ.get(name) in _NO_GPUS for name in _PLATFORMS["AMD"].masks)
+    return [gpu for gpu in gpus if not (hides_amd and gpu.vendor == "AMD")]
+
+
+def explain_unseen_gpus(framework: str, vendor: str) -> str:
+    """Return why a framework probably sees none of a vendor's GPUs, with the remedy."""
+    platform = _PLATFORMS[vendor]
+    if not re.search(platform.mark, _build_file(framework), re.MULTILINE):
+        return f"It is built without {platform.name}; install its {platform.name} build"
     major = cuda_major(framework)
-    if major is None:
-        cause = "It is built without CUDA; install its CUDA build"
+    if vendor != "NVIDIA":
+        cause = f"Check that the driver fits this build, and that you may open {platform.device}"
     elif framework == "tensorflow":
         cause = (
             f"It probably cannot load a library of CUDA {major}, which TF_CPP_VMODULE=dso_loader=1 "
@@ -56,14 +101,23 @@ def warn_of_unseen_gpus(framework: str) -> None:
         )
     else:
         cause = f"Run `hpc-dl doctor` to check that the driver supports CUDA {major}"
-    if major is not None and (mask := os.environ.get("CUDA_VISIBLE_DEVICES")):
-        cause += f". Also check CUDA_VISIBLE_DEVICES={mask}"
+    masks = [f"{name}={os.environ[name]}" for name in platform.masks if os.environ.get(name)]
+    return f"{cause}. Also check {' and '.join(masks)}" if masks else cause
+
+
+@functools.cache
+def warn_of_unseen_gpus(framework: str) -> None:
+    """Warn once, with the likely cause, if this node has GPUs and the framework sees none."""
+    if has_gpu(framework) or not (gpus := node_gpus()):
+        return
+    if framework == "tensorflow" and sys.modules[framework].config.list_physical_devices("XPU"):
+        return  # Intel's plugin has a device type of its own.
     log.warning(
         "%s sees no GPU, although this node has %d. %s. To train on CPUs without this warning, "
         "set CUDA_VISIBLE_DEVICES=''",
         framework,
-        count,
-        cause,
+        len(gpus),
+        explain_unseen_gpus(framework, gpus[0].vendor),
     )
 
 
@@ -75,7 +129,7 @@ def import_torch_before_tensorflow() -> None:
     major = cuda_major("tensorflow")
     if major is None or major != cuda_major("torch"):
         return
-    if not find_launcher() or not count_node_gpus():
+    if not find_launcher() or not node_gpus():
         return
     horovod = None if wanted == "torch" else installed_horovod()
     if horovod is None or not horovod.nccl or "tensorflow" not in horovod.frameworks:

@@ -30,6 +30,8 @@ from hpc_dl.comm.serial import ChildCommunicator, SerialCommunicator
 from hpc_dl.core.launcher_env import (
     COMM,
     ELASTIC,
+    LOCAL_ROSTER,
+    NO_MPIRUN_REMEDY,
     find_launcher,
     find_outer_launchers,
     find_place,
@@ -122,6 +124,8 @@ def _check_size(communicator: Communicator) -> None:
             f"Horovod runs on Gloo, because {cause}. Start the ranks with `horovodrun --gloo`, or "
             "leave the choice of the communicator to 'auto'"
         )
+    elif LOCAL_ROSTER in os.environ:
+        remedy = NO_MPIRUN_REMEDY
     elif launcher.mpi:
         remedy = f"the MPI library does not support this launcher; {mpi_remedy(place.launcher)}"
     else:

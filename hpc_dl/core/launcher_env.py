@@ -30,6 +30,8 @@ LOCAL_RANK = "HPC_DL_LOCAL_RANK"
 LOCAL_SIZE = "HPC_DL_LOCAL_SIZE"
 #: The addresses of the roster; set only in jobs that survive the loss of ranks.
 ROSTER = "HPC_DL_ROSTER"
+#: The address of the roster of ranks that were started without mpirun, and survive no such loss.
+LOCAL_ROSTER = "HPC_DL_LAUNCH_ROSTER"
 #: The secret that authenticates the members of a job.
 ROSTER_SECRET = "HPC_DL_ROSTER_SECRET"
 #: The minimum and maximum size of an elastic job, such as ``2:8``.
@@ -192,10 +194,19 @@ def _fitting(environ: Mapping[str, str]) -> Iterator[Launcher]:
             continue
         if all(environ.get(mark) for mark in marks):
             pmi = name not in ("srun", FLUX) or any(variable in environ for variable in _PMI)
+            pmi = pmi and not (variables.rank == RANK and LOCAL_ROSTER in environ)
             size = _number(environ.get(variables.size))
             if size is None and (tasks := find_task_map(name, environ)):
                 size = len(tasks.nodes)
             yield Launcher(name, size, pmi and name not in _WITHOUT_MPI, marks[-1])
+
+
+#: The cause and the remedy if ranks that were started without mpirun use MPI.
+NO_MPIRUN_REMEDY = (
+    "there is no mpirun, so the ranks cannot use MPI. Load your site's MPI module, pass "
+    "--allocation to start them with srun or mpiexec, or on a workstation run "
+    "`pip install 'hpc_dl[mpi]'`"
+)
 
 
 def mpi_remedy(launcher: str) -> str:

@@ -1,4 +1,6 @@
-"""Check the GPUs of this node for faults, without a framework or a device context.
+"""List the GPUs of this node and check them for faults, without a framework or a device context.
+
+This is the one inventory of ``init``, ``doctor`` and the preflight.
 
 NVIDIA GPUs are queried with ``nvidia-smi`` and Intel GPUs with ``xpu-smi``. AMD GPUs are read from
 the driver's files in sysfs, as ``amd-smi`` does, so they need no tool in a container.
@@ -51,6 +53,11 @@ class Gpu:
     errors: int
     fault: str = ""
 
+    @property
+    def vendor(self) -> str:
+        """``NVIDIA``, ``AMD`` or ``Intel``. Only NVIDIA's names may lack it, as in ``Tesla T4``."""
+        return next((name for name in ("AMD", "Intel") if self.name.startswith(name)), "NVIDIA")
+
 
 #: The GPUs, or None if some exist but cannot be listed, and the problems in querying them.
 Found = tuple[list[Gpu] | None, list[str]]
@@ -97,6 +104,7 @@ def find_gpus(
     wanted: int = 0,
     timeout: float = TIMEOUT,
     warn: Warn = lambda text: None,
+    quick: bool = False,
 ) -> Found:
     """Return the GPUs that this process sees, and any problems in querying them.
 
@@ -107,6 +115,7 @@ def find_gpus(
         wanted: The number of GPUs that the job requests. Slurm counts each MIG slice as one.
         timeout: Seconds after which the driver counts as hung.
         warn: Receives each finding that is not a certain fault.
+        quick: Skip the further queries and the kernel log, which only reveal faults.
 
     Returns:
         The GPUs and the problems. The GPUs are None if some exist but cannot be queried.
@@ -117,7 +126,7 @@ def find_gpus(
         failures: list[str] = []  # They are irrelevant if the GPUs are another vendor's.
         try:
             found = (
-                _find_nvidia_gpus(program, wanted, timeout, warn, failures)
+                _find_nvidia_gpus(program, wanted, timeout, warn, failures, quick)
                 or _find_amd_gpus(kernel, warn)
                 or _find_intel_gpus(wanted, timeout, warn, failures)
                 or (None if failures or _has_other_gpus(devices) else [], [])
@@ -148,7 +157,7 @@ def is_querying() -> bool:
 
 
 def _find_nvidia_gpus(
-    program: str, wanted: int, timeout: float, warn: Warn, failures: list[str]
+    program: str, wanted: int, timeout: float, warn: Warn, failures: list[str], quick: bool
 ) -> Found | None:
     deadline = time.monotonic() + timeout
     try:
@@ -167,7 +176,7 @@ def _find_nvidia_gpus(
     if not lost and (not listed or (shown.returncode and len(listed) < wanted)):
         failures.append(_quote(program, output))
         return None
-    for uuid, text, is_certain in nvidia.find_faults(program, deadline, warn):
+    for uuid, text, is_certain in () if quick else nvidia.find_faults(program, deadline, warn):
         if uuid in listed and is_certain:
             listed[uuid] = replace(listed[uuid], fault=text)
         elif uuid in listed:

@@ -109,9 +109,8 @@ def plan_build(request: BuildRequest, environ: Mapping[str, str]) -> BuildPlan:
     if for_amd and request.gpu != "none":
         raise MissingComponentError(
             f"{' and '.join(map(str, for_amd))} use AMD's GPUs, and this builds Horovod for those "
-            "of NVIDIA only. Use plain MPI: HPC_DL_COMM=mpi with an MPI that takes their memory, "
-            "HPC_DL_COMM=mpi:cuda=stage with any other; or pass --gpu none for a Horovod without "
-            "GPUs"
+            "of NVIDIA only. PyTorch needs no Horovod: the default communicator, 'torch', uses "
+            "RCCL. TensorFlow can use HPC_DL_COMM=mpi. For a Horovod without GPUs, pass --gpu none"
         )
     gpu = request.gpu or _default_gpu(frameworks, environ)
     if gpu != "none" and not any(framework.cuda for framework in frameworks):

@@ -18,6 +18,7 @@ import sys
 import tempfile
 import traceback
 from collections.abc import Mapping, MutableMapping, Sequence
+from functools import partial
 from pathlib import Path
 
 from hpc_dl.core.framework_variables import (
@@ -33,6 +34,7 @@ from hpc_dl.core.launcher_env import (
     ATTACH,
     ELASTIC,
     EXPECTED_SIZE,
+    LOCAL_ROSTER,
     OUTCOME_FILE,
     ROSTER,
     SUPERVISOR,
@@ -117,6 +119,10 @@ def main(arguments: Sequence[str]) -> None:
             from hpc_dl.core.stopping.children import protect_children
 
             protect_children()  # The launcher's request to save also reaches this rank's children.
+        if LOCAL_ROSTER in os.environ:
+            from hpc_dl.launch.rank import mpi_guard
+
+            mpi_guard.start(expected, partial(_end_rank, control))
         if record is not None:
             from hpc_dl.launch.rank import lightning
 
@@ -167,6 +173,13 @@ def main(arguments: Sequence[str]) -> None:
         raise SystemExit(report.code)
     if report.resumable and control is None and record is None:
         raise SystemExit(os.EX_TEMPFAIL)
+
+
+def _end_rank(control: socket.socket | None, error: Exception) -> None:
+    """Report an error from another thread than the script's, and exit at once."""
+    shutdown.flush_output()
+    _send_report(control, ExitReport(1, summarize(error)))
+    os._exit(1)
 
 
 def _prepare(place: RankPlacement, expected: int, is_shell: bool = False) -> None:
@@ -396,6 +409,10 @@ def check_library_sizes(expected: int) -> None:
     """Raise a `LaunchError` if MPI, Horovod or torch.distributed saw the wrong world size."""
     if not expected:
         return
+    if LOCAL_ROSTER in os.environ:
+        from hpc_dl.launch.rank import mpi_guard
+
+        mpi_guard.check(expected)
     connected = ROSTER in os.environ
     mpi = None if connected else sys.modules.get("mpi4py.MPI")
     if mpi is not None and mpi.Is_initialized() and not mpi.Is_finalized():

@@ -17,6 +17,7 @@ import numpy as np
 from hpc_dl.comm.choice import default_backend
 from hpc_dl.comm.protocol import Array, Communicator, Op
 from hpc_dl.comm.streams import seconds_of
+from hpc_dl.comm.cuda_builds import explain_unseen_gpus, node_gpus
 from hpc_dl.core.arrays import gpu_module, gpu_type
 from hpc_dl.core.averages import median
 from hpc_dl.core.network import neighbour_pairs
@@ -212,10 +213,10 @@ def _host_calls(group: Any) -> _Calls:
 def _device_calls(group: Communicator, local_rank: int) -> _Calls:
     torch, module = sys.modules["torch"], gpu_module()
     if module is None:
-        raise LaunchError(
-            f"torch {torch.__version__} sees no GPU: the driver is too old for it, or a variable "
-            "such as CUDA_VISIBLE_DEVICES hides them"
-        )
+        cause = "This node has none, or a variable such as CUDA_VISIBLE_DEVICES hides them"
+        if gpus := node_gpus():
+            cause = explain_unseen_gpus("torch", gpus[0].vendor)
+        raise LaunchError(f"torch {torch.__version__} sees no GPU. {cause}")
     device = torch.device(gpu_type(), local_rank % module.device_count())
     module.set_device(device)
 

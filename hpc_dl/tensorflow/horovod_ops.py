@@ -90,6 +90,7 @@ def allreduce_flat(
         call = CallSignature(GRAPH_ALLREDUCE, label, (int(length),), dtype, op.value, scale)
         packed = ", ".join(map(str, fusion.decode_shapes(encoded)))
         group.run(call._replace(packed=packed), lambda: None)
+        group.comm.check_graph_kernels()  # type: ignore[attr-defined]
 
     with tf.control_dependencies([flat]):  # Computing it may still fail, as at the end of the data.
         agreed = host.call_for_effect(agree, [tf.size(flat, tf.int64), shapes])

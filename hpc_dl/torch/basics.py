@@ -5,7 +5,7 @@ from collections.abc import Sequence
 
 import torch
 
-from hpc_dl.comm.choice import count_node_gpus, has_gpu
+from hpc_dl.comm.choice import has_gpu, has_gpu_driver
 from hpc_dl.core.environment import temporary_variables
 from hpc_dl.errors import OptionError
 from hpc_dl.torch.patches import constant_when_compiled, on_unsynchronized_metric
@@ -49,7 +49,7 @@ def init(
         init_framework(comm, process_sets, framework)
         if first:
             select_torch_device(current().comm.local_rank)
-            if current().comm.rank == 0 and not has_gpu("torch") and count_node_gpus():
+            if current().comm.rank == 0 and not has_gpu("torch") and has_gpu_driver():
                 from hpc_dl.comm.cuda_builds import warn_of_unseen_gpus
 
                 warn_of_unseen_gpus("torch")

@@ -49,7 +49,7 @@ class Configuration(NamedTuple):
             horovod = f"{self.device}_tensorflow_horovod"
             mock = "mock_tensorflow"
         names = (
-            "mpirun" if self.ranks else "",
+            "mpirun" if self.comm.startswith(("mpi", "horovod")) else "",
             # Before the device, because the first environment that is named runs the session.
             horovod if self.comm == "horovod" else "",
             self.backend,

@@ -9,7 +9,7 @@ from hpc_dl.comm.base import warn_once
 from hpc_dl.comm.protocol import Array, Op, T
 from hpc_dl.comm.stall import REMEDY
 from hpc_dl.comm.through_host import ThroughHost
-from hpc_dl.errors import MismatchError, UnsupportedError
+from hpc_dl.errors import MismatchError, MissingComponentError, UnsupportedError
 
 #: The dtypes that Horovod's all-reduce supports.
 REDUCIBLE = frozenset({"int32", "int64", "float16", "float32", "float64"})
@@ -24,6 +24,8 @@ _SETS_END_TOGETHER = (
     "Horovod then shuts down all process sets, even those without that rank. Call hvd.barrier() "
     "before any rank exits"
 )
+#: The factor of the all-reduce that tests Horovod's GPU kernels. It causes no rounding.
+TEST_SCALE = 0.5
 
 #: Horovod refuses to register the same ranks twice, and keeps sets until it shuts down.
 process_sets: dict[tuple[int, ...], Any] = {}
@@ -67,6 +69,7 @@ class OverHorovod(ThroughHost):
         self.global_ranks = ranks
         self._label = label
         self._splits = 0
+        self._are_graphs_checked = False
 
     def call_name(self, collective: str) -> str:
         """Return Horovod's name for a call. Calls run one at a time, so they can reuse names."""
@@ -112,8 +115,37 @@ class OverHorovod(ThroughHost):
 
     def allreduce_zeros(self, kinds: Any, op: Op, scale: float, collective: str) -> None:
         """Contribute zeros to the operations in the TensorFlow graphs of the other ranks."""
+        self.check_graph_kernels()
         binding: Any = self.binding
         self.call_horovod(binding.allreduce_zeros, collective, kinds, op, scale)
+
+    def check_graph_kernels(self) -> None:
+        """Test Horovod's GPU kernels before the first all-reduce in a TensorFlow graph.
+
+        Collective. ``init`` cannot do it, because the script may still select its GPU.
+        """
+        if self._are_graphs_checked:
+            return
+        self._are_graphs_checked = True
+        if self.size > 1 and (self.hvd.cuda_built() or self.hvd.rocm_built()):
+            binding: Any = self.binding
+            self.check_scaled_sum(self.call_horovod(binding.sum_ones, "kernels", TEST_SCALE))
+
+    def check_scaled_sum(self, result: float) -> None:
+        """Check the result of summing a 1 from each rank's GPU, with the factor `TEST_SCALE`.
+
+        Horovod scales with kernels of its own, and does not notice if they fail to start.
+
+        Raises:
+            MissingComponentError: The result is wrong.
+        """
+        if result != self.size * TEST_SCALE:
+            raise MissingComponentError(
+                f"Horovod's kernels do not run on the GPU of rank {self.hvd.rank()}, so averages "
+                f"would be wrong: a scaled all-reduce gave {result:g} instead of "
+                f"{self.size * TEST_SCALE:g}. Run `hpc-dl horovod build` with this GPU's compute "
+                "capability in HOROVOD_BUILD_CUDA_CC_LIST, or set HPC_DL_COMM=torch"
+            )
 
     def _broadcast_over_horovod(self, flat: Array, root: int) -> None:
         # Horovod has few dtypes, and a broadcast needs only the bytes.

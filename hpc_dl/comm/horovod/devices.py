@@ -12,7 +12,7 @@ from typing import Any
 import torch
 
 from hpc_dl.comm.base import warn_once
-from hpc_dl.comm.horovod.base import Binding, OverHorovod
+from hpc_dl.comm.horovod.base import TEST_SCALE, Binding, OverHorovod
 from hpc_dl.comm.horovod.collectives import HorovodCollectives
 from hpc_dl.comm.horovod.stream_ordered import StreamOrderedCollectives
 from hpc_dl.comm.protocol import Array, Op, Work
@@ -52,6 +52,10 @@ class HorovodDeviceTensors(DeviceTensors, OverHorovod):
                 )
         if self.keeps_device_tensors:
             self._devices = self._make_collectives(self.name)
+            if self.size > 1:
+                one = torch.tensor([1.0], dtype=torch.float32, device=device)
+                self._devices.allreduce(one, Op.SUM, TEST_SCALE)
+                self.check_scaled_sum(one.item())
 
     def _make_collectives(self, backend: str) -> DeviceCollectives:
         if self.is_stream_ordered:

@@ -61,6 +61,13 @@ class TensorFlowBinding:
         """Take part in the `allreduce_in_graph` of other ranks, on a rank that has joined."""
         self._zeros(kinds, op, scale, name, group, self.gpu)()
 
+    def sum_ones(self, scale: float, name: str, group: Any) -> float:
+        """Return the scaled sum of a 1 from each rank, as `allreduce_in_graph` computes it."""
+        with tf.Graph().as_default() as graph:
+            (total,) = allreduce_in_graph([tf.ones(1)], Op.SUM, scale, name, group, self.gpu)
+        session = tf.compat.v1.Session(graph=graph, config=_session_config(uses_gpu=True))
+        return float(session.run(total)[0])
+
     def _run(
         self, operation: Callable[..., Any], options: Options, group: Any, *arrays: Array
     ) -> Any:

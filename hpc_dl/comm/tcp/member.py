@@ -19,7 +19,7 @@ from hpc_dl.comm.tcp.relay import Relay
 from hpc_dl.comm.tcp.roster import HEARTBEAT_SECONDS, MAX_TIMEOUT, FailureDetector, Peer
 from hpc_dl.comm.tcp.updates import decode_runs, encode_runs, is_relayed, patch_view
 from hpc_dl.core import connection
-from hpc_dl.core.launcher_env import ELASTIC, RANK, ROSTER, ROSTER_SECRET, node_name
+from hpc_dl.core.launcher_env import ELASTIC, LOCAL_ROSTER, RANK, ROSTER, ROSTER_SECRET, node_name
 from hpc_dl.core.stopping.shutdown import at_clean_exit
 from hpc_dl.errors import LaunchError, OptionError
 from hpc_dl.health.instrumentation import observed
@@ -35,19 +35,22 @@ def local_member() -> "Member":
         OptionError: The job has no roster.
         LaunchError: The roster cannot be reached.
     """
-    if ROSTER not in os.environ:
+    address = os.environ.get(ROSTER) or os.environ.get(LOCAL_ROSTER)
+    if not address:
         raise OptionError(
             "the communicator 'tcp' needs the launcher's membership service (roster): start the "
             "script with `hpc-dl launch --servers 1`"
         )
     try:
-        member = Member(os.environ[ROSTER], os.environ[ROSTER_SECRET], assigned_number())
+        member = Member(address, os.environ[ROSTER_SECRET], assigned_number())
     except LaunchError as error:
         if ELASTIC not in os.environ:
             raise
         _end_process(str(error))  # The job continues, and the launcher retries this host.
     at_clean_exit(member.leave)
-    if assigned_number() is not None:  # A server that was added later is not essential.
+    # A server that was added later is not essential. Ranks with keepers are ended by the launcher,
+    # which gives their handlers time.
+    if assigned_number() is not None and ROSTER in os.environ:
         before_end.append(member.end_others)
     observed.rank_and_size = functools.partial(_rank_and_size, member)
     return member
@@ -371,7 +374,7 @@ class Member:
 
     def _log_lost(self, lost: Mapping[int, str], before: MembershipView) -> None:
         """Log the lost members, on the first surviving worker only."""
-        if self.view.workers[:1] == (self.number,):
+        if self.view.workers[:1] == (self.number,) and LOCAL_ROSTER not in os.environ:
             for number, reason in lost.items():
                 kind = "rank" if number in before.workers else "server"
                 log.warning("%s %d is lost (%s); continuing without it", kind, number, reason)

@@ -76,6 +76,7 @@ class Roster:
         begins: Publish the first view as soon as all members have connected. If False, ``begin``
             publishes it with those connected by then, and earlier losses do not end the job.
         interface: The network interface that members must use if ``remote``, or "" for any.
+        evicts_silent: Evict members whose heartbeats stop.
     """
 
     @renamed_keywords(on_evicted="kill_member")
@@ -89,6 +90,7 @@ class Roster:
         most_workers: int | None = None,
         begins: bool = True,
         interface: str = "",
+        evicts_silent: bool = True,
     ):
         self.secret = secrets.token_hex(32)
         self.connected: set[int] = set()
@@ -105,6 +107,7 @@ class Roster:
         self.run_folder = ""
         """The run directory, once a worker has reported it."""
         self._kill_member, self._is_stopped = kill_member, is_stopped
+        self._evicts_silent = evicts_silent
         self._next_number = workers + servers
         self._most_workers = workers if most_workers is None else most_workers
         self._has_begun = begins
@@ -239,7 +242,8 @@ class Roster:
                         else:
                             self._receive(key.data)
                     if time.monotonic() >= next_check:
-                        self._detect_failures()
+                        if self._evicts_silent:
+                            self._detect_failures()
                         self._forget_delivered()
                         next_check = time.monotonic() + HEARTBEAT_SECONDS
                     self._settle()

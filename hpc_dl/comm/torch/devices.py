@@ -444,7 +444,11 @@ def _identity(device: torch.device) -> str:
     """Return a name that identifies a GPU across processes and nodes."""
     properties = gpu_module(device).get_device_properties(device)
     number = getattr(properties, "uuid", None)
-    if number is None:  # before torch 2.5
-        masks = [value for name, value in sorted(os.environ.items()) if "VISIBLE_DEVICES" in name]
+    if number is None:  # before torch 2.5, and on Intel's GPUs up to 2.8
+        masks = [
+            value
+            for name, value in sorted(os.environ.items())
+            if "VISIBLE_DEVICES" in name or name in ("ZE_AFFINITY_MASK", "ONEAPI_DEVICE_SELECTOR")
+        ]
         number = f"{device.index} of {' '.join(masks) or 'all'}"
     return f"{properties.name}, {number} on {node_name()}"

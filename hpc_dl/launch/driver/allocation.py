@@ -19,7 +19,7 @@ from hpc_dl.errors import MissingComponentError, OptionError
 from hpc_dl.launch.driver.devices import count_gpus
 from hpc_dl.launch.driver.hostfile import fill_hosts
 from hpc_dl.launch.driver.hosts import Dialect, equal_slots, ssh_command
-from hpc_dl.launch.driver.mpirun import MPIRUN_VARIABLE
+from hpc_dl.launch.driver.mpirun import MPIRUN_VARIABLE, PALS_VERSION
 
 #: The launchers other than the mpirun of Open MPI and MPICH.
 DIALECTS = {
@@ -317,7 +317,7 @@ def _with_mpiexec(found: Allocation, given: str | None, environ: Mapping[str, st
     own = os.path.dirname(sys.executable)
     of_site = os.pathsep.join(folder for folder in path.split(os.pathsep) if folder != own)
     pals = chosen or shutil.which("mpiexec", path=of_site)
-    if pals and re.match(r"mpiexec version \d", program_output([pals, "--version"])):
+    if pals and PALS_VERSION.match(program_output([pals, "--version"])):
         return replace(found, launcher="pals", program=pals)
     return replace(found, program=program)
 

@@ -1,6 +1,7 @@
 """Find mpirun, identify its MPI implementation, and build its options and environment."""
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -23,9 +24,11 @@ Family = Literal["openmpi", "hydra"]
 MPIRUN_VARIABLE = "HPC_DL_MPIRUN"
 
 REMEDY = (
-    "install one with `pip install 'hpc_dl[mpi]'` (nothing to compile), load your site's MPI "
-    f"module, or select the executable with --mpirun or {MPIRUN_VARIABLE}"
+    f"load your site's MPI module, select the executable with --mpirun or {MPIRUN_VARIABLE}, or "
+    "on a workstation install one with `pip install 'hpc_dl[mpi]'` (nothing to compile)"
 )
+#: The ``--version`` output of HPE's PALS, whose mpiexec starts ranks only in an allocation.
+PALS_VERSION = re.compile(r"mpiexec version \d")
 
 #: Variables that describe a running rank; a job that the rank starts must not inherit them.
 _RUNTIME_PREFIXES = (
@@ -88,13 +91,21 @@ class Mpirun:
 def find_mpirun(given: str | None = None, environ: Mapping[str, str] | None = None) -> Mpirun:
     """Find mpirun in ``given``, ``$HPC_DL_MPIRUN``, this Python environment or ``PATH``, in order.
 
+    The mpiexec of PALS does not count.
+
     Raises:
         MissingComponentError: No mpirun was found, or the given one does not exist.
         LaunchError: Its ``--version`` output is not recognized.
     """
     environ = os.environ if environ is None else environ
     for path, source in _candidates(given, environ):
-        return _identify(path, source)
+        if (found := _identify(path, source)) is not None:
+            return found
+        if given or environ.get(MPIRUN_VARIABLE):
+            raise LaunchError(
+                f"{source} names the mpiexec of PALS, which starts ranks only with --allocation; "
+                "leave it out for ranks on this machine"
+            )
     raise MissingComponentError(
         f"no mpirun was found next to {sys.executable} or on PATH; {REMEDY}"
     )
@@ -121,12 +132,14 @@ def _candidates(given: str | None, environ: Mapping[str, str]) -> Iterator[tuple
             yield Path(found).absolute(), "PATH"
 
 
-def _identify(path: Path, source: str) -> Mpirun:
+def _identify(path: Path, source: str) -> Mpirun | None:
     try:
         answer = run_program([os.fspath(path), "--version"], timeout=30)
     except (OSError, subprocess.TimeoutExpired) as error:
         raise LaunchError(f"`{path} --version` failed: {error}; {REMEDY}") from error
     text = answer.stdout + answer.stderr
+    if PALS_VERSION.match(text):
+        return None
     family = mpi_family(text)
     if family is None:
         raise LaunchError(

@@ -245,7 +245,7 @@ def launch(request: Request, out: BinaryIO, err: BinaryIO) -> JobResult:
         The job's result. A failure message has already been written to ``err``.
 
     Raises:
-        MissingComponentError: Several ranks are requested, and there is no mpirun.
+        MissingComponentError: The request has hosts or options for mpirun, and there is none.
     """
     interactive = out.isatty()
     coloured = not os.environ.get("NO_COLOR")
@@ -312,10 +312,11 @@ def _find_mpirun(request: Request, screen: Screen) -> Mpirun | None:
     try:
         return find_mpirun(request.mpirun, os.environ)
     except MissingComponentError:
-        if request.ranks > 1 or request.hosts or request.mpirun or os.environ.get(MPIRUN_VARIABLE):
+        is_named = request.mpirun or os.environ.get(MPIRUN_VARIABLE)
+        if is_named or request.hosts or (request.ranks > 1 and request.mpirun_options):
             raise
-        text = b"hpc-dl launch: no mpirun found; the single rank runs without MPI"
-        screen.write_line(text, error=True)
+        who = "the single rank runs" if request.ranks == 1 else "the ranks run"
+        screen.write_line(f"hpc-dl launch: no mpirun found; {who} without MPI".encode(), error=True)
         return None
 
 
@@ -324,7 +325,7 @@ def plan_job(request: Request, mpirun: Mpirun | None, environ: Mapping[str, str]
 
     Args:
         request: The script and its options.
-        mpirun: The MPI launcher, or None to start a single rank directly.
+        mpirun: The MPI launcher, or None to start the ranks of this machine without one.
         environ: The launcher's own environment.
     """
     worker = ["-m", "hpc_dl.launch.worker"]
@@ -382,6 +383,9 @@ def plan_job(request: Request, mpirun: Mpirun | None, environ: Mapping[str, str]
         if request.allocation and mpirun.family == "openmpi":
             options += request.allocation.open_mpi_options(environment, given)
         command = [os.fspath(mpirun.path), *options, *given, *command]
+    elif request.ranks > 1:
+        starter = [sys.executable, "-P", "-m", "hpc_dl.launch.local_ranks"]
+        command = [*starter, str(request.ranks), *command]
     return Job(
         command, environment, request.ranks, request.timeout, request.grace, has_keepers=has_keepers
     )
