@@ -9,7 +9,6 @@ import logging
 import os
 import re
 import signal
-import struct
 import subprocess
 import sys
 import tempfile
@@ -23,6 +22,7 @@ from pathlib import Path
 from hpc_dl.errors import BuildError
 from hpc_dl.horovod_build import source as horovod_source
 from hpc_dl.horovod_build import toolchain, wheel_cache
+from hpc_dl.horovod_build.elf import run_paths
 from hpc_dl.horovod_build.plan import BuildPlan, BuildRequest
 from hpc_dl.horovod_build.toolchain import MIN_GCC, MIN_GCC_CXX20, Mpi
 from hpc_dl.horovod_build.wheel_cache import CachedWheel
@@ -477,8 +477,6 @@ def _shortened(line: str) -> str:
 
 _RPATH_OPTION = re.compile(r"-Wl,-rpath[=,]([^\s,]+)")
 _LIBRARIES = {"torch": "horovod/torch/mpi_lib_v2", "tensorflow": "horovod/tensorflow/mpi_lib"}
-_LOAD_SEGMENT, _DYNAMIC_SEGMENT = 1, 2
-_STRINGS_TAG, _RPATH_TAG, _RUNPATH_TAG = 5, 15, 29
 
 
 def site_paths(plan: BuildPlan) -> list[str]:
@@ -517,64 +515,14 @@ def check_contents(wheel: Path, plan: BuildPlan, environ: Mapping[str, str], log
     for framework in plan.frameworks:
         if not any(name.startswith(_LIBRARIES[framework.name]) for name in libraries):
             raise BuildError(f"the build left out {framework.name}; see its log: {log}")
-    # Run paths that the user passes to the linker are allowed, and part of the key.
-    allowed = {*site_paths(plan), *_RPATH_OPTION.findall(environ.get("LDFLAGS", ""))}
+    # Run paths that the user or the compiler passes to the linker are allowed, and part of the key.
+    given = _RPATH_OPTION.findall(environ.get("LDFLAGS", ""))
+    allowed = {*site_paths(plan), *given, *plan.tools.run_paths}
     for name, library in libraries.items():
         for path in run_paths(library):
             if path not in allowed and path != "$ORIGIN" and not path.startswith("$ORIGIN/"):
                 raise BuildError(
                     f"{name} has a run path of the machine that built it, {path!r}, where others "
-                    f"may put libraries; see the build's log: {log}"
+                    "may put libraries. If it is a directory that you trust, add "
+                    f"-Wl,-rpath,DIRECTORY to LDFLAGS and build again; see the build's log: {log}"
                 )
-
-
-def run_paths(library: bytes) -> list[str]:
-    """Return the directories in the RPATH and RUNPATH of a shared library, in order.
-
-    Args:
-        library: The contents of the file.
-
-    Raises:
-        BuildError: It is not a 64-bit ELF file.
-    """
-    try:
-        return _run_paths(library)
-    except (struct.error, ValueError, StopIteration) as error:
-        raise BuildError(f"a library that was built cannot be read: {error}") from error
-
-
-def _run_paths(library: bytes) -> list[str]:
-    if library[:5] != b"\x7fELF\x02":
-        raise ValueError("not a 64-bit ELF file")
-    order = "<" if library[5] == 1 else ">"
-    (table,) = struct.unpack_from(f"{order}Q", library, 32)
-    size, count = struct.unpack_from(f"{order}HH", library, 54)
-    # Each segment: type, flags, offset in the file, address, physical address, size in the file.
-    segments = [
-        struct.unpack_from(f"{order}IIQQQQ", library, table + number * size)
-        for number in range(count)
-    ]
-    entries = [
-        entry
-        for kind, _, offset, _, _, length in segments
-        if kind == _DYNAMIC_SEGMENT
-        for entry in struct.iter_unpack(f"{order}qQ", library[offset : offset + length])
-    ]
-    addresses = [value for tag, value in entries if tag == _STRINGS_TAG]
-    if not addresses:
-        return []
-    strings = next(
-        offset + addresses[0] - address
-        for kind, _, offset, address, _, length in segments
-        if kind == _LOAD_SEGMENT and address <= addresses[0] < address + length
-    )
-    return [
-        path
-        for tag, value in entries
-        if tag in (_RPATH_TAG, _RUNPATH_TAG)
-        for path in _string(library, strings + value).split(":")
-    ]
-
-
-def _string(library: bytes, start: int) -> str:
-    return library[start : library.index(b"\0", start)].decode(errors="surrogateescape")

@@ -128,7 +128,7 @@ def plan_build(request: BuildRequest, environ: Mapping[str, str]) -> BuildPlan:
         tools.require()
     if tools.mpi is None:
         raise MissingComponentError("no MPI was found")
-    key = _make_key(frameworks, gpu, tools, tools.mpi, _compiler_settings(environ))
+    key = _make_key(frameworks, gpu, tools, tools.mpi, _compiler_settings(environ, tools))
     return BuildPlan(frameworks, gpu, tools, tools.mpi, key)
 
 
@@ -139,12 +139,13 @@ _COMPILER_VARIABLES = (
 )
 
 
-def _compiler_settings(environ: Mapping[str, str]) -> str | None:
+def _compiler_settings(environ: Mapping[str, str], tools: Toolchain) -> str | None:
     set_here = [
         f"{name}={value}"
         for name, value in sorted(environ.items())
         if value and (name.startswith("HOROVOD_BUILD_") or name in _COMPILER_VARIABLES)
     ]
+    set_here += [f"-Wl,-rpath,{path}" for path in tools.run_paths]
     return shlex.join(set_here) or None
 
 

@@ -11,6 +11,7 @@ import shutil
 import subprocess
 import sys
 import sysconfig
+import tempfile
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache
@@ -19,7 +20,8 @@ from typing import Literal
 
 from hpc_dl.core import resources
 from hpc_dl.core.programs import run_program
-from hpc_dl.errors import LaunchError, MissingComponentError
+from hpc_dl.errors import BuildError, LaunchError, MissingComponentError
+from hpc_dl.horovod_build.elf import run_paths
 from hpc_dl.launch.driver.mpirun import MPIRUN_VARIABLE, Mpirun, find_mpirun
 
 
@@ -169,6 +171,7 @@ MIN_GCC = 9
 #: The headers of torch need C++20 from this version on, and with it a newer GCC.
 CXX20_TORCH = (2, 14)
 MIN_GCC_CXX20 = 11
+_COMPILERS = ["c++", "g++", "clang++"]
 DEFAULT_NVCC = Path("/usr/local/cuda/bin/nvcc")
 #: Memory needed to compile the largest source file, in GB.
 MEMORY_PER_JOB = 2.0
@@ -200,6 +203,8 @@ class Toolchain:
     cuda: str | None
     nccl: Path | None
     problems: tuple[str, ...]
+    run_paths: tuple[str, ...] = ()
+    """The directories that the compiler adds to the run path of every library."""
 
     def require(self) -> None:
         """Check that no tool is missing.
@@ -253,7 +258,25 @@ def find_toolchain(
                 "no NCCL headers (nccl.h): set NCCL_HOME, `module load nccl`, apt: libnccl-dev, "
                 "dnf: libnccl-devel, pip: nvidia-nccl-cu12 or -cu13 (whichever CUDA you have)"
             )
-    return Toolchain(mpi, nvcc, cuda, nccl, tuple(problems))
+    return Toolchain(mpi, nvcc, cuda, nccl, tuple(problems), compiler_run_paths(environ))
+
+
+def compiler_run_paths(environ: Mapping[str, str]) -> tuple[str, ...]:
+    """Return the absolute run paths that the C++ compiler adds to an empty library.
+
+    A GCC from Spack, for example, adds the directory of its own libstdc++.
+    """
+    found = []
+    # A missing compiler is reported elsewhere, and only if the wheel is not cached.
+    with contextlib.suppress(OSError, ValueError, subprocess.TimeoutExpired, BuildError):
+        default = next((n for n in _COMPILERS if shutil.which(n, path=environ.get("PATH"))), "c++")
+        with tempfile.TemporaryDirectory() as folder:
+            library = Path(folder, "empty.so")
+            # The linker ignores LD_RUN_PATH once it is given a run path, as it is for Horovod.
+            options = ["-shared", "-Wl,-rpath,$ORIGIN", "-x", "c++", os.devnull, "-o", str(library)]
+            run_program([*shlex.split(environ.get("CXX") or default), *options], 60, environ)
+            found = run_paths(library.read_bytes())
+    return tuple(path for path in found if os.path.isabs(path))
 
 
 def default_jobs() -> int:
@@ -308,7 +331,7 @@ def _compiler_problem(
     standard, oldest = "C++17", MIN_GCC
     if framework := next(filter(_needs_cxx20, frameworks), None):
         standard, oldest = f"C++20, which {framework} needs", MIN_GCC_CXX20
-    names = [environ["CXX"]] if environ.get("CXX") else ["c++", "g++", "clang++"]
+    names = [environ["CXX"]] if environ.get("CXX") else _COMPILERS
     for name in names:
         try:
             program, *more = shlex.split(name)  # "ccache g++", for example

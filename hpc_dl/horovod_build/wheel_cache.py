@@ -40,7 +40,7 @@ class Key:
         mpi: The name, version and location of the MPI library.
         gpu: ``nccl``, ``mpi`` or ``none``.
         cuda: The CUDA and NCCL versions, or None.
-        settings: The compiler and flags set by the user, or None.
+        settings: The compiler and flags set by the user and the compiler's run paths, or None.
     """
 
     horovod: str

@@ -15,9 +15,9 @@ import ml_dtypes
 import numpy as np
 
 from hpc_dl.comm.choice import default_backend
+from hpc_dl.comm.cuda_builds import explain_unseen_gpus, node_gpus
 from hpc_dl.comm.protocol import Array, Communicator, Op
 from hpc_dl.comm.streams import seconds_of
-from hpc_dl.comm.cuda_builds import explain_unseen_gpus, node_gpus
 from hpc_dl.core.arrays import gpu_module, gpu_type
 from hpc_dl.core.averages import median
 from hpc_dl.core.network import neighbour_pairs

@@ -364,6 +364,7 @@ class TensorFlowReduction:
         def begin(*_: Array) -> list[Array]:
             self.reducers.agree_once(parameters)
             self.group.comm.run(lambda: self.reducers.compression.agree(reduce.call))
+            self.group.comm.check_graph_kernels()  # type: ignore[attr-defined]
             self._steps += 1
             self._bytes_dense += allreduce_bytes(own_bytes, self.group.comm.size)
             self._bytes += allreduce_bytes(nbytes, self.group.comm.size)

@@ -91,8 +91,9 @@ for index, bucket in enumerate(buckets):
     comms[0].start_bucket(index, bucket, hvd.Average, 1.0)
 comms[0].wait_for_buckets()
 assert not any(work.done() for work in works)
-assert mock.mockCount(b"ncclAllReduce") == 42
-assert mock.mockCount(b"ncclAllReduce bytes") == 42 * 2000
+# Each communicator has also tested Horovod's kernels, with one float.
+assert mock.mockCount(b"ncclAllReduce") == 42 + 2
+assert mock.mockCount(b"ncclAllReduce bytes") == 42 * 2000 + 2 * 4
 mock.sem_post(gate)
 print("all enqueued")
 """
@@ -139,6 +140,68 @@ for step in range(6):
 def test_a_link_that_fails_in_flight_ends_the_job(launch, options, variables, report):
     output = launch(CUT_LINK, "--max-restarts=0", *options, fails=True, **variables)
     assert re.search(report, output)
+
+
+CUT_DURING = """
+import ctypes
+import torch
+import hpc_dl.torch as hvd
+
+hvd.init()
+x = torch.ones(4, device=hvd.device())
+for step in range(3):  # The first call connects the links.
+    if (hvd.rank(), step) == (1, 1):
+        ctypes.CDLL(None).mockCutLinks()
+    hvd.{call}.tolist()
+    hvd.barrier()
+"""
+
+
+@pytest.mark.parametrize(
+    ("call", "variables"),
+    [
+        ("allgather(x)", {}),
+        ("alltoall(x)", {}),
+        ("broadcast(x, 0)", {}),
+        ("reducescatter(x)", {}),
+        ("allreduce(x)", {"HOROVOD_TIMELINE": "timeline.json"}),
+    ],
+    ids=["allgather", "alltoall", "broadcast", "reducescatter", "timeline"],
+)
+def test_every_collective_notices_a_failed_link(launch, call, variables):
+    script = CUT_DURING.format(call=call)
+    options = "--max-restarts=0", "--timeout=120"
+    output = launch(script, *options, fails=True, MOCK_NCCL_REMOTE_ERRORS="1", **variables)
+    assert "NCCL async error" in output
+
+
+#: Fails each launch of a kernel of Horovod, as if it were compiled for another GPU.
+NO_KERNEL_IMAGE = """
+#define _GNU_SOURCE
+#include <dlfcn.h>
+#include <string.h>
+typedef struct { unsigned x, y, z; } dim3;
+int __cudaLaunchKernel(void* kernel, dim3 grid, dim3 block, void** values, size_t shared, void* s) {
+    Dl_info owner;
+    if (dladdr(kernel, &owner) && strstr(owner.dli_fname, "mpi_lib")) return 209;
+    typeof(__cudaLaunchKernel)* next = dlsym(RTLD_NEXT, "__cudaLaunchKernel");
+    return next(kernel, grid, block, values, shared, s);
+}
+"""
+
+
+@pytest.mark.parametrize("is_patched", [True, False])
+def test_an_average_is_never_silently_a_sum(launch, tmp_path, request, is_patched):
+    if not is_patched:
+        request.getfixturevalue("unpatched")
+    command = ["cc", "-shared", "-fPIC", "-x", "c", "-", "-o", tmp_path / "refuse.so"]
+    subprocess.run(command, input=NO_KERNEL_IMAGE, text=True, check=True, timeout=60)
+    script = "import torch, hpc_dl.torch as hvd; hvd.init(); hvd.allreduce(torch.ones(2).cuda())"
+    output = launch(
+        script, fails=True, LD_PRELOAD=f"{tmp_path}/refuse.so:{os.environ['LD_PRELOAD']}"
+    )
+    assert "gave 2 instead of 1" in output
+    assert "restarting" not in output
 
 
 @pytest.fixture

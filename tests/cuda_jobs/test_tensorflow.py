@@ -136,7 +136,7 @@ from pathlib import Path
 from hpc_dl.comm import cuda_builds
 
 cuda_builds.cuda_major = lambda framework: 12  # as with the extra tensorflow-cuda
-cuda_builds.count_node_gpus = lambda: 4
+cuda_builds.node_gpus = lambda: ["a GPU"]
 __import__(sys.argv[1])
 import hpc_dl.tensorflow, torch
 

@@ -6,6 +6,7 @@ import tensorflow as tf
 
 import hpc_dl.tensorflow as hvd
 from hpc_dl.tensorflow import collectives
+from hpc_dl.world import current
 
 pytestmark = [
     pytest.mark.system,
@@ -56,6 +57,28 @@ def test_the_all_reduce_of_gpu_tensors_serves_ranks_that_have_joined(mode, monke
     hvd.join()
     with pytest.raises(tf.errors.OpError, match="different things"):
         mode(hvd.allreduce)(tf.ones(2 + hvd.rank()))
+
+
+@pytest.mark.parametrize("has_joined", [False, True])
+@pytest.mark.parametrize("of_gradients", [False, True])
+def test_horovods_gpu_kernels_are_tested_once(step, mode, monkeypatch, has_joined, of_gradients):
+    comm = current().comm
+    if comm.name != "horovod":
+        pytest.skip("only Horovod has kernels of its own")
+    results = []
+    monkeypatch.setattr(collectives, "has_gpu", lambda: True)
+    monkeypatch.setattr(comm.hvd, "cuda_built", lambda: True)
+    monkeypatch.setattr(comm, "_are_graphs_checked", False)
+    monkeypatch.setattr(comm, "check_scaled_sum", results.append)
+    call = step if of_gradients else mode(lambda: hvd.allreduce(tf.ones(2)))
+    if has_joined and of_gradients:  # A joined rank must know the gradients.
+        call()
+        results.clear()
+        comm._are_graphs_checked = False
+    for _ in range(0 if has_joined and hvd.rank() else 2):
+        call()
+    hvd.join()
+    assert results == [hvd.size() / 2]
 
 
 def test_an_extra_batch_is_a_mismatch(step):

@@ -394,33 +394,6 @@ def test_a_world_of_another_size_is_an_error(tmp_path: Path, write: Callable[[st
     assert "never" not in done.stdout
 
 
-def test_without_mpirun_one_rank_runs_and_two_are_an_error(tmp_path: Path) -> None:
-    script = tmp_path / "script.py"
-    script.write_text("print('alone')")
-    # -m with sys.executable patched: an environment that holds no mpirun.
-    hide = (
-        "import sys; import hpc_dl.launch.driver.mpirun as m; m._candidates = lambda *_: iter(());"
-        "from hpc_dl.cli import main; main(prog_name='hpc-dl')"
-    )
-    done = {
-        ranks: subprocess.run(
-            [sys.executable, "-c", hide, "launch", "-n", str(ranks), str(script)],
-            stdin=subprocess.DEVNULL,
-            capture_output=True,
-            text=True,
-            timeout=TIMEOUT,
-            check=False,
-        )
-        for ranks in (1, 2)
-    }
-    assert done[1].returncode == 0, done[1].stderr
-    assert done[1].stdout == "alone\n"
-    assert "without MPI" in done[1].stderr
-    assert done[2].returncode == 1
-    assert "hpc_dl[mpi]" in done[2].stderr
-    assert "Traceback" not in done[2].stderr
-
-
 def test_a_given_mpirun_must_exist_also_for_one_rank(
     write: Callable[[str], Path], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -223,11 +223,12 @@ int owner(const void* pointer) {  // -1: pinned, -2: pageable
   return pointer < first + block.size ? block.device : -2;
 }
 
-cudaError_t launch(cudaStream_t stream, std::function<void()> work = nullptr) {
+cudaError_t launch(cudaStream_t stream, std::function<void()> work = nullptr, bool is_tiny = false) {
   CHECK(enter());
   if (resolve(stream)->device != device) return fail(cudaErrorInvalidResourceHandle);
   mock::count("kernels");
-  if (mock::rehearsing() || !mock::setting("MOCK_GPU_COMPUTE", 1)) return cudaSuccess;
+  // The test of Horovod's kernels must pass even if nothing else is computed.
+  if (mock::rehearsing() || !(mock::setting("MOCK_GPU_COMPUTE", 1) || (work && is_tiny))) return cudaSuccess;
   if (work)
     mock::enqueue(stream, std::move(work));
   else
@@ -538,7 +539,7 @@ cudaError_t __cudaPopCallConfiguration(dim3* grid, dim3*, size_t*, void* stream)
 }
 cudaError_t __cudaGetKernel(const void** kernel, const void* function) { return *kernel = function, cudaSuccess; }
 cudaError_t cudaLaunchKernel(const void* kernel, dim3 grid, dim3, void** arguments, size_t, cudaStream_t s) {
-  return launch(s, mock::horovod_kernel(kernel, grid.x, arguments));
+  return launch(s, mock::horovod_kernel(kernel, grid.x, arguments), grid.x == 1);
 }
 cudaError_t __cudaLaunchKernel(void* kernel, dim3 grid, dim3 block, void** arguments, size_t shared, cudaStream_t s) {
   return cudaLaunchKernel(kernel, grid, block, arguments, shared, s);

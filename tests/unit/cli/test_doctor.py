@@ -8,8 +8,10 @@ import pytest
 
 from hpc_dl.cli import doctor
 from hpc_dl.cli.doctor import Finding, run_checks
+from hpc_dl.comm import cuda_builds
 from hpc_dl.core.launcher_env import LAUNCHER_VARIABLES
-from hpc_dl.errors import MissingComponentError
+from hpc_dl.errors import LaunchError, MissingComponentError
+from hpc_dl.health.devices import Gpu
 from hpc_dl.horovod_build import installed, toolchain
 from hpc_dl.horovod_build.installed import FrameworkState, InstallStatus
 from hpc_dl.horovod_build.toolchain import Framework
@@ -30,8 +32,14 @@ def _healthy(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(toolchain, "module_version", lambda _: "1.0")
     monkeypatch.setattr(doctor, "find_mpirun", lambda: MPIRUN)
     monkeypatch.setattr(installed, "find_status", lambda *_, **__: InstallStatus(None))
+    set_gpus(monkeypatch)
     monkeypatch.setattr(doctor, "check_allreduce", lambda *named: Finding(str(named), "sums"))
     set_outputs(monkeypatch, {"mpi4py": LIBRARY})
+
+
+def set_gpus(monkeypatch: pytest.MonkeyPatch, *names: str, fault: str = "") -> None:
+    gpus = [Gpu(f"GPU-{number}", name, 0, fault) for number, name in enumerate(names)]
+    monkeypatch.setattr(doctor, "find_gpus", lambda warn: (gpus, []))
 
 
 def set_outputs(monkeypatch: pytest.MonkeyPatch, outputs: Mapping[str, str]) -> None:
@@ -106,11 +114,17 @@ def test_no_mpirun(monkeypatch: pytest.MonkeyPatch) -> None:
         raise MissingComponentError("no mpirun was found; install one")
 
     monkeypatch.setattr(doctor, "find_mpirun", fail)
-    monkeypatch.setattr(doctor.shutil, "which", lambda _: "/usr/bin/srun")
     assert broken() == {}
-    monkeypatch.setattr(doctor.shutil, "which", lambda _: None)
-    found = broken()
-    assert "install one" in found["mpirun"].remedy
+    assert named("('auto', 'torch')") != []
+
+
+def test_a_broken_mpirun(monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail() -> Mpirun:
+        raise LaunchError("`mpirun --version` failed")
+
+    monkeypatch.setattr(doctor, "find_mpirun", fail)
+    monkeypatch.setattr(doctor.shutil, "which", lambda _: "/usr/bin/srun")
+    assert "--version" in broken()["mpirun"].remedy
     assert not any("auto" in finding.name for finding in run_checks())
 
 
@@ -156,7 +170,8 @@ def test_gpus_that_torch_does_not_see(
     monkeypatch: pytest.MonkeyPatch, counted: str, well: bool
 ) -> None:
     monkeypatch.setattr(toolchain, "find_torch", lambda: Framework("torch", "2.13.0", "12.8"))
-    listed = "A100, 40 GB, 550\nA100, 40 GB, 550\n"
+    set_gpus(monkeypatch, "A100", "A100")
+    listed = "GPU-0, 40 GB, 550\nGPU-1, 40 GB, 550\n"
     outputs = {"nvidia-smi": listed, "device_count": counted, "mpi4py": LIBRARY}
     set_outputs(monkeypatch, outputs)
     assert ("GPUs in PyTorch" not in broken()) is well
@@ -164,10 +179,29 @@ def test_gpus_that_torch_does_not_see(
 
 
 def test_gpus_and_only_cpu_builds(monkeypatch: pytest.MonkeyPatch) -> None:
-    set_outputs(monkeypatch, {"nvidia-smi": "A100, 40 GB, 550\n", "mpi4py": LIBRARY})
+    set_gpus(monkeypatch, "A100")
+    monkeypatch.setattr(cuda_builds, "_build_file", lambda _: "cuda = None")
     (found,) = named("GPUs in frameworks")
     assert found.state == "absent"
     assert "CUDA build" in found.remedy
+
+
+@pytest.mark.parametrize(("name", "build"), [("AMD GPU", "ROCm"), ("Intel GPU", "XPU")])
+def test_the_node_says_what_it_has_and_torch_what_it_can_use(
+    monkeypatch: pytest.MonkeyPatch, name: str, build: str
+) -> None:
+    set_gpus(monkeypatch, name, name)
+    monkeypatch.setattr(cuda_builds, "_build_file", lambda _: "cuda = '13.0'")
+    assert named("GPU 1")[0].value == name
+    assert f"install its {build} build" in named("GPUs in PyTorch")[0].remedy
+    # The version of a site's build, such as Aurora's, need not name its platform.
+    set_outputs(monkeypatch, {"get_device_name": "Max 1550", "mpi4py": LIBRARY})
+    assert named("GPUs in PyTorch") == [Finding("GPUs in PyTorch", "Max 1550")]
+
+
+def test_a_faulty_gpu_is_broken(monkeypatch: pytest.MonkeyPatch) -> None:
+    set_gpus(monkeypatch, "A100", fault="requires a reset")
+    assert "requires a reset" in broken()["GPU 0"].value
 
 
 @pytest.mark.parametrize("built", ["2.13.0+cpu", "2.1.0"])

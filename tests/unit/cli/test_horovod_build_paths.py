@@ -1,5 +1,6 @@
 """Built libraries find others relative to where they are installed, not where they were built."""
 
+import os
 import struct
 import subprocess
 import zipfile
@@ -9,7 +10,7 @@ import pytest
 
 from hpc_dl.errors import BuildError
 from hpc_dl.horovod_build import build
-from hpc_dl.horovod_build.plan import BuildPlan, BuildRequest
+from hpc_dl.horovod_build.plan import BuildPlan, BuildRequest, plan_build
 from hpc_dl.horovod_build.toolchain import Framework, Mpi, Toolchain
 from hpc_dl.horovod_build.wheel_cache import Key
 
@@ -100,6 +101,23 @@ def test_run_paths_in_ldflags_are_accepted(tmp_path: Path) -> None:
         build.check_contents(
             wheel(tmp_path, library("/opt/gcc")), planned(OWN), environ, tmp_path / "log"
         )
+
+
+@pytest.mark.needs("gcc", "mpirun", "torch")
+def test_run_paths_of_the_compiler_are_accepted_and_part_of_the_key(tmp_path: Path) -> None:
+    """A GCC from Spack adds the directory of its libstdc++ through a specs file."""
+    specs = tmp_path / "specs"
+    environ = {**os.environ, "CXX": f"g++ -specs={specs}", "LD_RUN_PATH": "/tmp/lib"}
+    plans = []
+    for version in (12, 13):
+        specs.write_text(f"*link_libgcc:\n+ -rpath /opt/gcc{version}/lib64 -rpath lib\n\n")
+        plans.append(plan_build(BuildRequest(tmp_path, "torch", "none"), environ))
+    assert plans[0].key != plans[1].key
+    log = tmp_path / "log"
+    build.check_contents(wheel(tmp_path, library("/opt/gcc13/lib64")), plans[1], environ, log)
+    for other in ("/opt/gcc12/lib64", "lib", "/tmp/lib"):
+        with pytest.raises(BuildError, match="LDFLAGS"):
+            build.check_contents(wheel(tmp_path, library(other)), plans[1], environ, log)
 
 
 def test_libraries_of_the_site_have_absolute_paths(tmp_path: Path) -> None:

@@ -219,7 +219,7 @@ def test_amd_gpus_are_refused(
         "__version__ = '2.9.0+rocm6.4'\ncuda: Optional[str] = None\nhip: Optional[str] = '6.4.4'\n"
     )
     monkeypatch.setattr(toolchain, "module_folder", {"torch": tmp_path}.get)
-    with pytest.raises(MissingComponentError, match=r"\(ROCm 6\.4\.4\) use AMD's GPUs.*mpi"):
+    with pytest.raises(MissingComponentError, match=r"\(ROCm 6\.4\.4\) use AMD's GPUs.*RCCL"):
         plan.plan_build(BuildRequest(tmp_path, gpu=gpu), os.environ)
 
 
