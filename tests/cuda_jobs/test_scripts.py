@@ -1,9 +1,12 @@
 """The scripts that a new user runs first, on one machine and on two Slurm nodes."""
 
 import json
+import os
 import re
 import sys
+import sysconfig
 import tempfile
+import venv
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -95,6 +98,35 @@ def test_the_gpu_report_goes_on_after_a_failed_check(tmp_path, monkeypatch):
 
         code, text = report(tmp_path)
         assert (code, "top of a clone" in text) == (2, True)
+
+
+@SLOW
+@pytest.mark.timeout(900, method="signal")
+@pytest.mark.needs("slurm")
+def test_the_gpu_report_needs_no_mpirun(tmp_path, monkeypatch):
+    venv.create(tmp_path / "env", symlinks=True)
+    site = Path(sysconfig.get_path("purelib", vars={"base": tmp_path / "env"}))
+    (site / "module.pth").write_text(
+        f"import site; site.addsitedir({sysconfig.get_path('purelib')!r})"
+    )
+    output = tmp_path / "report.txt"
+    command = ["sbatch", "--wait", f"--output={output}", "--cpus-per-task=1"]
+    command += [ROOT / "tools/check_gpus.sbatch", "tests/device/test_torch_optimizer.py"]
+    with slurm(monkeypatch) as cluster:
+        folders = cluster.environment["PATH"].split(os.pathsep)
+        path = [folder for folder in folders if not Path(folder, "mpirun").exists()]
+        done = cluster.run(
+            [*command, "-k", "frozen_parameters"],
+            folder=ROOT,
+            PATH=os.pathsep.join([str(tmp_path / "env/bin"), *path]),
+            LD_LIBRARY_PATH=f"{os.environ['LD_LIBRARY_PATH']}:{sys.prefix}/lib",  # for mpi4py
+            TINY="1",
+        )
+    text = output.read_text()
+    print(text)
+    assert (done.returncode, text.count("\npassed: ")) == (0, 5)
+    assert re.search(r"mpirun\W+not found", text)
+    assert re.search(r"\d+ passed", text)
 
 
 @SLOW
