@@ -257,6 +257,36 @@ def test_a_signal_to_the_launcher_ends_all_ranks(machine, number, handler, expec
     assert gone(ranks)
 
 
+UNTIL_STOPPED = """
+from hpc_dl import world
+from hpc_dl.checkpoint import Checkpointer
+
+world.init_framework()
+with Checkpointer("checkpoints") as checkpoint:
+    if checkpoint.restore():
+        sys.exit()
+    checkpoint.step()
+    print(os.getpid())
+    while True:
+        checkpoint.step()
+        time.sleep(0.01)
+"""
+
+
+@pytest.mark.parametrize(
+    ("has_torch", "number"),
+    [(False, signal.SIGUSR1), pytest.param(True, signal.SIGTERM, marks=pytest.mark.slow)],
+)
+def test_a_stopped_job_saves_and_resumes(tmp_path, has_torch, number):
+    machine = Machine(tmp_path, has_torch)
+    job = machine.start("launch", "-n", 2, script=UNTIL_STOPPED)
+    pids_of(job)
+    job.send_signal(number)
+    code, _, err = finish(job)
+    assert (code, err.count("run the same command again")) == (75, 1)
+    assert machine.launch(UNTIL_STOPPED)[0] == 0
+
+
 def test_only_rank_0_reads_the_input(machine):
     (machine.folder / "input").write_text("skipped\nline\n")
     with open(machine.folder / "input", "rb", buffering=0) as file:
