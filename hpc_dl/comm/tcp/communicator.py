@@ -40,7 +40,7 @@ from hpc_dl.comm.tcp.peer_connections import PeerConnections
 from hpc_dl.comm.through_host import ThroughHost
 from hpc_dl.comm.torch.tree import Tree, as_bytes
 from hpc_dl.core.arrays import gpu_type
-from hpc_dl.core.launcher_env import ELASTIC
+from hpc_dl.core.launcher_env import ELASTIC, LOCAL_ROSTER
 from hpc_dl.core.size_limits import MAX_TCP_NODES, check_tcp
 from hpc_dl.core.stopping.shutdown import at_clean_exit
 from hpc_dl.core.text import list_ranks
@@ -78,7 +78,9 @@ def make_world() -> MailboxCommunicator:
         return elastic
     number = next(_worlds)
     view = member.view if number else member.first_view  # A rank may have exited by now.
-    world = TcpCommunicator(member, view.workers, f"world{number}")
+    # Ranks that were started without mpirun end together, and need none of the fault tolerance.
+    kind = FixedTcpCommunicator if LOCAL_ROSTER in os.environ else TcpCommunicator
+    world = kind(member, view.workers, f"world{number}")
     at_clean_exit(world.quiesce)  # before this process leaves the job
     return world
 
@@ -92,11 +94,11 @@ class _HostWarmup(ThroughHost, WarmupCommunicator):
     """The warm-up communicator of a new rank, which copies device tensors through the host."""
 
 
-class TcpCommunicator(QuickSums, ThroughHost, MailboxCommunicator):
+class FixedTcpCommunicator(QuickSums, ThroughHost, MailboxCommunicator):
     """Communicator over TCP sockets for all workers of a job, or a subset of them.
 
     When a rank is lost, pending and later collectives raise ``PeerFailedError`` on the others, both
-    here and in groups that were split off. ``rendezvous`` reconnects the survivors.
+    here and in groups that were split off.
 
     Device tensors are copied through the host.
     """
@@ -137,10 +139,6 @@ class TcpCommunicator(QuickSums, ThroughHost, MailboxCommunicator):
 
     # --- membership ---------------------------------------------------------------------
 
-    def view(self) -> MembershipView:
-        """Return the job's current membership view."""
-        return self._member.view
-
     def remove_members(self, members: set[int]) -> None:
         """Abort pending and later calls if any of these lost members belongs to this group."""
         ranks = [rank for rank, member in enumerate(self._members) if member in members]
@@ -156,33 +154,6 @@ class TcpCommunicator(QuickSums, ThroughHost, MailboxCommunicator):
     def failure(self) -> HpcDlError | None:
         """Return the error that a waiting rank should raise if a peer is lost or has finished."""
         return self._calls.failure()
-
-    def rendezvous(self, value: int = 0) -> RendezvousResult:
-        """Wait for all surviving ranks and continue with them. Collective: each must call it.
-
-        Ranks are renumbered, and groups that were split off must be created again.
-
-        Args:
-            value: Sent to all other ranks, which saves a collective.
-        """
-        values: dict[int, int] = self._queue.run(lambda: self._member.rendezvous(value))
-        missing = {r: member for r, member in enumerate(self._members) if member not in values}
-        if missing:
-            self._remove_mailboxes()
-            self._assign_ranks([member for member in self._members if member in values])
-            self.remove_members(set(self._member.view.lost))
-        return RendezvousResult(missing, list(values.values()))
-
-    def member_messages(self, label: str) -> Messages:
-        """Return a labeled channel for messages between all members, including servers."""
-        return MemberMessages(self._member, f"{self._label}|{label}", self.watchdog)
-
-    def publish(self, label: str, text: str) -> None:
-        """Publish a string to all members. Only the first one for each label is kept."""
-        self._member.publish(f"{self._label}|{label}", text)
-
-    # Strategies written for the first release use these names.
-    regroup, mail = rendezvous, member_messages
 
     # --- collectives --------------------------------------------------------------------
 
@@ -395,12 +366,13 @@ class TcpCommunicator(QuickSums, ThroughHost, MailboxCommunicator):
         """Return zeroed memory that the other ranks of the node can map."""
         return allocate_in_file(nbytes)
 
-    def split(self, color: int | None, key: int = 0) -> "TcpCommunicator | None":
+    def split(self, color: int | None, key: int = 0) -> "FixedTcpCommunicator | None":
         ranks = self._choose_ranks(color, key)
         if ranks is None:
             return None
         members = [self._members[rank] for rank in ranks]
-        return TcpCommunicator(self._member, members, f"{self._label}/{self._splits}.{color}")
+        kind = TcpCommunicator if isinstance(self, TcpCommunicator) else FixedTcpCommunicator
+        return kind(self._member, members, f"{self._label}/{self._splits}.{color}")
 
     def quiesce(self) -> None:
         """Finish pending calls, and notify the others that this rank calls no more collectives."""
@@ -436,6 +408,41 @@ class TcpCommunicator(QuickSums, ThroughHost, MailboxCommunicator):
 
     def _mailbox(self) -> Mailbox:
         return self._member.connections.mailbox(self._mail)
+
+
+class TcpCommunicator(FixedTcpCommunicator):
+    """The TCP communicator of a fault-tolerant job. ``rendezvous`` reconnects the survivors."""
+
+    def view(self) -> MembershipView:
+        """Return the job's current membership view."""
+        return self._member.view
+
+    def rendezvous(self, value: int = 0) -> RendezvousResult:
+        """Wait for all surviving ranks and continue with them. Collective: each must call it.
+
+        Ranks are renumbered, and groups that were split off must be created again.
+
+        Args:
+            value: Sent to all other ranks, which saves a collective.
+        """
+        values: dict[int, int] = self._queue.run(lambda: self._member.rendezvous(value))
+        missing = {r: member for r, member in enumerate(self._members) if member not in values}
+        if missing:
+            self._remove_mailboxes()
+            self._assign_ranks([member for member in self._members if member in values])
+            self.remove_members(set(self._member.view.lost))
+        return RendezvousResult(missing, list(values.values()))
+
+    def member_messages(self, label: str) -> Messages:
+        """Return a labeled channel for messages between all members, including servers."""
+        return MemberMessages(self._member, f"{self._label}|{label}", self.watchdog)
+
+    def publish(self, label: str, text: str) -> None:
+        """Publish a string to all members. Only the first one for each label is kept."""
+        self._member.publish(f"{self._label}|{label}", text)
+
+    # Strategies written for the first release use these names.
+    regroup, mail = rendezvous, member_messages
 
 
 class MemberMessages:

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -118,8 +119,8 @@ def test_pytorch_trains_beside_the_mpiexec_of_pals(with_torch):
     code, out, err = with_torch.launch(TRAINING)
     assert code == 0
     assert "the ranks run without MPI" in err
-    first, second = (line.partition("weights")[2] for line in out.splitlines())
-    assert first == second != ""
+    first, second = re.findall("weights (.+)", out)
+    assert first == second
     assert with_torch.launch("print('alone')", ranks=1)[:2] == (0, "alone\n")
 
 
@@ -136,7 +137,8 @@ import hpc_dl.keras as hvd
 assert importlib.util.find_spec("torch") is None
 hvd.init()
 model = keras.Sequential([keras.Input((4,)), keras.layers.Dense(1)])
-model.compile(hvd.DistributedOptimizer(keras.optimizers.SGD(0.1)), "mse")
+strategy = os.environ.get("STRATEGY")
+model.compile(hvd.DistributedOptimizer(keras.optimizers.SGD(0.1), strategy=strategy), "mse")
 x = np.random.default_rng(RANK).random((16, 4), np.float32)
 callbacks = [hvd.callbacks.BroadcastGlobalVariablesCallback(0)]
 model.fit(x, x[:, :1], batch_size=4, verbose=0, callbacks=callbacks)
@@ -145,12 +147,23 @@ print("weights", hvd.size(), model.get_weights()[0].tolist())
 
 
 @pytest.mark.needs("tensorflow")
-def test_keras_trains_without_torch(machine):
-    machine.environment["KERAS_BACKEND"] = "tensorflow"
+@pytest.mark.parametrize(
+    "variables",
+    [
+        {},
+        # A fault-tolerant job, which also uses TCP, refuses these.
+        pytest.param({"STRATEGY": "parameter_server"}, marks=pytest.mark.slow),
+        pytest.param({"HOROVOD_TIMELINE": "timeline.json"}, marks=pytest.mark.slow),
+        pytest.param({"KERAS_BACKEND": "jax"}, marks=[pytest.mark.slow, pytest.mark.needs("jax")]),
+    ],
+    ids=["plain", "servers", "timeline", "jax"],
+)
+def test_keras_trains_without_torch(machine, variables):
+    machine.environment |= {"KERAS_BACKEND": "tensorflow", **variables}
     code, out, _ = machine.launch(KERAS)
     assert code == 0
-    first, second = (line.partition("weights 2")[2] for line in out.splitlines())
-    assert first == second != ""
+    first, second = re.findall("weights 2 (.+)", out)
+    assert first == second
 
 
 @pytest.mark.slow
@@ -223,6 +236,12 @@ def test_a_failure_ends_the_job_after_the_peers_have_saved(machine, failure, exp
     assert message in err
     assert "saved" in out
     assert "continuing without it" not in err
+
+
+def test_the_job_does_not_pass_for_a_fault_tolerant_one(machine):
+    check = "from hpc_dl.comm.protocol import FaultTolerant\n"
+    check += "assert not any(isinstance(each, FaultTolerant) for each in (comm, comm.split(0)))"
+    assert machine.launch(CONNECT + check)[0] == 0
 
 
 def test_a_crash_is_blamed_and_not_the_peer_that_waited_for_it(machine):

@@ -75,7 +75,7 @@ def test_search_order(tmp_path: Path, bare: dict[str, str]) -> None:
 
 
 def test_none_found_says_how_to_get_one(bare: dict[str, str]) -> None:
-    with pytest.raises(MissingComponentError, match=r"hpc_dl\[mpi\].*--mpirun or HPC_DL_MPIRUN"):
+    with pytest.raises(MissingComponentError, match=r"--mpirun or HPC_DL_MPIRUN.*hpc_dl\[mpi\]"):
         find_mpirun(None, bare)
 
 
