@@ -109,9 +109,8 @@ def plan_build(request: BuildRequest, environ: Mapping[str, str]) -> BuildPlan:
     if for_amd and request.gpu != "none":
         raise MissingComponentError(
             f"{' and '.join(map(str, for_amd))} use AMD's GPUs, and this builds Horovod for those "
-            "of NVIDIA only. Use plain MPI: HPC_DL_COMM=mpi with an MPI that takes their memory, "
-            "HPC_DL_COMM=mpi:cuda=stage with any other; or pass --gpu none for a Horovod without "
-            "GPUs"
+            "of NVIDIA only. PyTorch needs no Horovod: the default communicator, 'torch', uses "
+            "RCCL. TensorFlow can use HPC_DL_COMM=mpi. For a Horovod without GPUs, pass --gpu none"
         )
     gpu = request.gpu or _default_gpu(frameworks, environ)
     if gpu != "none" and not any(framework.cuda for framework in frameworks):
@@ -129,7 +128,7 @@ def plan_build(request: BuildRequest, environ: Mapping[str, str]) -> BuildPlan:
         tools.require()
     if tools.mpi is None:
         raise MissingComponentError("no MPI was found")
-    key = _make_key(frameworks, gpu, tools, tools.mpi, _compiler_settings(environ))
+    key = _make_key(frameworks, gpu, tools, tools.mpi, _compiler_settings(environ, tools))
     return BuildPlan(frameworks, gpu, tools, tools.mpi, key)
 
 
@@ -140,12 +139,13 @@ _COMPILER_VARIABLES = (
 )
 
 
-def _compiler_settings(environ: Mapping[str, str]) -> str | None:
+def _compiler_settings(environ: Mapping[str, str], tools: Toolchain) -> str | None:
     set_here = [
         f"{name}={value}"
         for name, value in sorted(environ.items())
         if value and (name.startswith("HOROVOD_BUILD_") or name in _COMPILER_VARIABLES)
     ]
+    set_here += [f"-Wl,-rpath,{path}" for path in tools.run_paths]
     return shlex.join(set_here) or None
 
 

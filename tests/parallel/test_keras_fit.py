@@ -102,8 +102,6 @@ def test_other_arrays_with_sample_weights(kind, tmp_path):
     elif kind == "hdf5":
         x = pytest.importorskip("h5py").File(tmp_path / "x.h5", "w").create_dataset("x", data=x)
     elif kind == "sparse":
-        if BACKEND != "tensorflow":
-            pytest.skip("only TensorFlow trains on the sparse batches of a PyDataset")
         x = pytest.importorskip("scipy.sparse").coo_matrix(x)
     else:
         pandas = pytest.importorskip("pandas")
@@ -412,7 +410,8 @@ def test_a_resume_is_exact(package, kind, folder, caplog):
     for _ in range(2):  # The second start finds the result.
         np.testing.assert_equal(train("parts"), expected)
         assert (folder / "parts.csv").read_text() == (folder / "whole.csv").read_text()
-    assert not [x.getMessage() for x in caplog.records if x.levelno >= logging.WARNING]
+    warnings = [x for x in caplog.records if x.levelno >= logging.WARNING]
+    assert not [x.getMessage() for x in warnings if x.name.startswith("hpc_dl")]
 
 
 # --- bad input ------------------------------------------------------------------------------

@@ -75,7 +75,7 @@ def digest_of(values: Any) -> str:
         ]
     digest = xxhash.xxh3_64()
     for leaf in leaves:
-        if hasattr(leaf, "toarray"):  # A sparse matrix of SciPy.
+        if hasattr(leaf, "toarray"):  # A PyDataset may return a sparse matrix of SciPy.
             leaf = leaf.toarray()
         array = np.asarray(backend.to_numpy(leaf) if keras.ops.is_tensor(leaf) else leaf)
         digest.update(ascii(array.tolist()).encode() if array.dtype.hasobject else array.tobytes())

@@ -118,7 +118,7 @@ def _take(array: Any, rows: Array) -> Any:
         taken = tf.cast(taken, floatx) if taken.dtype.is_floating else taken
         return taken if NAME == "tensorflow" else taken.numpy()
     if hasattr(array, "tocsr"):
-        return array[rows].astype(floatx)
+        return _sparse_batch(array[rows].astype(floatx))
     if hasattr(array, "iloc"):
         frame = array.iloc[rows]
         frame = frame.to_frame() if frame.ndim == 1 else frame
@@ -137,6 +137,16 @@ def _take(array: Any, rows: Array) -> Any:
     if taken.dtype.kind in "OSU" and NAME == "tensorflow":
         return keras.ops.convert_to_tensor(taken.tolist())
     return taken.astype(floatx, copy=False) if taken.dtype.kind == "f" else taken
+
+
+def _sparse_batch(matrix: Any) -> Any:
+    """Convert a sparse matrix of SciPy. Only TensorFlow trains on sparse batches on all ranks."""
+    if NAME != "tensorflow":
+        return matrix.toarray()
+    import tensorflow as tf
+
+    entries = matrix.sorted_indices().tocoo()
+    return tf.SparseTensor(np.stack([entries.row, entries.col], 1), entries.data, entries.shape)
 
 
 def _class_weights(y: Array, class_weight: Mapping[int, float]) -> Array:
