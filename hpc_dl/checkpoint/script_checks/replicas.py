@@ -34,7 +34,7 @@ def unguarded_parameters(tracked: TrackedObjects) -> dict[str, str]:
     trained = {id(p) for optimizer, _ in pairs for p in parameters_of(optimizer)}
     plain = sys.modules["torch"].nn.Parameter
     by_path = dict(tracked.named_parameters())
-    found = {}
+    found: dict[str, str] = {}
     for name in tracked.modules():
         own = {path: p for path, p in by_path.items() if path.startswith(f"{name}/")}
         if all(id(p) not in trained and type(p) is plain for p in own.values()):

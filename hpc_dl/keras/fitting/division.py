@@ -299,7 +299,8 @@ def _indivisible(data: object) -> OptionError:
 def _call(function: Callable[[int, int], Any], class_weight: Any = None) -> Any:
     data = function(rank(), size())
     if not isinstance(data, list) and are_arrays(data):  # A list holds batches.
-        return Samples(*keras.utils.unpack_x_y_sample_weight(data), class_weight)
+        x, y, sample_weight = keras.utils.unpack_x_y_sample_weight(data)
+        return Samples(x, y, sample_weight, class_weight)
     if not isinstance(data, Iterable):
         raise OptionError(
             f"the function for the data has returned a {type(data).__name__}; return this rank's "
@@ -322,7 +323,7 @@ def _own_training_data(
             f"the ranks' shares have {least} to {most} {unit}, so each epoch ends with the shortest"
         )
     shortest = least if least > 0 else None
-    seed = (*settings.seed, rank())
+    seed = settings.seed  # A dataset may shuffle all samples, and then take this rank's.
     if isinstance(data, Samples):
         batch_size = _batch_size(least * size(), settings)
         steps = _divide_steps(settings.steps, size() * -(-least // batch_size))
@@ -331,7 +332,7 @@ def _own_training_data(
     steps = _divide_steps(settings.steps, shortest and shortest * size())
     if _is_py_dataset(data):
         order = Order(count or _ENDLESS, 1, settings.shuffle and bool(count), seed, steps, shortest)
-        return Divided(BatchShare(data, order, 0, _has_threads(data, settings)))
+        return Divided(BatchShare(data, order, rank(), _has_threads(data, settings)))
     if shortest is None:
         _inform(f"each rank takes {steps} batches per epoch, and starts over if its share ends")
     if _is_pipeline(data):

@@ -188,7 +188,8 @@ def _for_keras(data: Any, package: Any) -> Any:
 
 
 def _check_model(model: Any) -> None:
-    if not isinstance(model, getattr(keras_of(model), "Model", ())):
+    package = keras_of(model)
+    if package is None or not isinstance(model, package.Model):
         raise OptionError(
             f"hvd.fit takes the model first, but got a {type(model).__name__}; write "
             "hvd.fit(model, x, y, ...)"

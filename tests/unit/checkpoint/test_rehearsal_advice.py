@@ -133,6 +133,15 @@ def test_other_mistakes_with_the_data(mistake, phrase):
 
 
 @pytest.mark.slow
+def test_a_learning_rate_from_enumerate():
+    mistake = {
+        "for x in loader:": "for index, x in enumerate(loader):",
+        "optimizer.zero_grad()": "optimizer.zero_grad(); optimizer.param_groups[0]['lr'] = index",
+    }
+    counted = "enumerate(loader, loader.sampler.step)"
+    follow_advice(SCRIPT, mistake, ["learning rate", counted], {"enumerate(loader)": counted})
+
+
 def test_a_script_that_fails_only_after_a_resume():
     mistake = {
         "import copy": "from hpc_dl.errors import DataError",

@@ -1,0 +1,182 @@
+"""The five checks of `hpc-dl rehearse`, on real ranks, with the quick start and its mistakes."""
+
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+from local_rehearsal import edited
+
+pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun"), pytest.mark.timeout(900)]
+
+ROOT = Path(__file__).parents[3]
+QUICK_START = (ROOT / "docs/quickstart.md").read_text().split("```python\n")[1].split("```")[0]
+SHORT = {"loader.epochs(10)": "loader.epochs(3)"}
+REDUCTION = "hvd.allreduce(counts, op=hvd.Sum).tolist()"
+
+
+def hpc_dl(folder, *words, **variables):
+    return subprocess.run(
+        [sys.executable, "-m", "hpc_dl.cli", *map(str, words)],
+        cwd=folder,
+        env=os.environ | variables,
+        capture_output=True,
+        text=True,
+        timeout=800,
+        check=False,
+    )
+
+
+@pytest.fixture
+def rehearse(tmp_path):
+    """Return the headline, the five results and the findings of a rehearsal."""
+
+    def run(script, code, *words, **variables):
+        (tmp_path / "train.py").write_text(script)
+        done = hpc_dl(tmp_path, "rehearse", *words, "train.py", **variables)
+        assert done.returncode == code, done.stderr + done.stdout
+        verdict = done.stdout.rpartition("hpc-dl rehearse: ")[2]
+        print(verdict)
+        results = re.findall(r"^(passed|FAILED|not tested)  ", verdict, re.MULTILINE)
+        return verdict.splitlines()[0], results, verdict.split("\nWarning: ")[1:]
+
+    return run
+
+
+def line_of(script, text):
+    return f"train.py:{script[: script.index(text)].count(chr(10)) + 1}"
+
+
+def test_the_quick_start_passes_every_check(rehearse):
+    assert rehearse(QUICK_START, 0, "--strict") == ("the resume is exact", ["passed"] * 5, [])
+
+
+def test_the_quick_start_equals_one_process_on_three_ranks(tmp_path):
+    results = []
+    for ranks in (1, 3):
+        (folder := tmp_path / str(ranks)).mkdir()
+        (folder / "train.py").write_text(QUICK_START)
+        done = hpc_dl(folder, "launch", "-n", ranks, "train.py")
+        assert done.returncode == 0, done.stderr
+        results.append((re.findall("epoch .*", done.stdout), torch.load(folder / "best.pt")))
+    assert results[0][0] == results[1][0]
+    assert len(results[0][0]) < 10  # It has stopped early.
+    torch.testing.assert_close(results[0][1], results[1][1], atol=1e-5, rtol=0)
+
+
+def test_each_mistake_is_named_with_its_line(rehearse):
+    script = edited(
+        QUICK_START,
+        {
+            "data, held_out = random_split(TensorDataset(inputs, labels), [1024, 256])": (
+                "order = torch.randperm(1280, generator=torch.Generator().manual_seed(hvd.rank()))\n"
+                "data, held_out = (TensorDataset(inputs[x], labels[x]) for x in order.split(1024))"
+            ),
+            REDUCTION: "counts.tolist()",
+            "            step += 1\n": "            step += 1; hvd.allreduce(loss.detach())\n",
+            "if hvd.rank() == 0:  # 10.": "if True:  #",
+            ", progress=progress": "",
+            'if progress["waited"] >= 2:': "if False:",
+            '            print(f"epoch': '            pass\n        if epoch == 2: break\n        (f"',
+        },
+    )
+    headline, results, findings = rehearse(script, 0)
+    assert headline == "the resume is exact, but 5 checks failed"
+    assert results == ["FAILED"] * 5
+    places = ["for x, y in loader", "for x, y in validation", "torch.save(", "progress = {"]
+    for finding, place in zip(findings, [*places, "checkpoint.step()"], strict=True):
+        assert line_of(script, place) in finding
+    assert "best.pt" in findings[2]
+    assert "`progress['best']` is 0.0 instead of 0." in findings[3]
+
+
+@pytest.mark.slow
+def test_strict_fails_on_a_finding(rehearse):
+    script = edited(QUICK_START, SHORT | {"if hvd.rank() == 0:  # 10.": "if True:  #"})
+    assert rehearse(script, 1, "--strict")[0] == "the resume is exact, but 1 check failed"
+
+
+def test_the_findings_of_a_script_that_fails_are_shown(rehearse):
+    mistakes = {
+        "if hvd.rank() == 0:  # 10.": "if True:  #",
+        "        scheduler.step()\n": "        scheduler.step(); 1 / (1 - epoch)\n",
+    }
+    headline, results, findings = rehearse(edited(QUICK_START, mistakes), 2)
+    assert headline == "could not tell whether the resume is exact, but 1 check failed"
+    assert results == ["passed", "not tested", "FAILED", "not tested", "not tested"]
+    assert "best.pt" in findings[0]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "other",
+    [
+        '__import__("mpi4py").MPI.COMM_WORLD.allreduce(counts.numpy()).tolist()',
+        '(torch.save(counts, f"counts-{hvd.rank()}.pt"), (1, 2))[1]',
+    ],
+    ids=["mpi4py", "own files"],
+)
+def test_an_evaluation_that_cannot_be_judged_is_not_tested(rehearse, other):
+    script = edited(QUICK_START, SHORT | {REDUCTION: other})
+    _, results, _ = rehearse(script, 0, "--strict")
+    assert results == ["passed", "not tested", "passed", "passed", "passed"]
+
+
+@pytest.mark.slow
+def test_torchs_sampler_with_workers_and_a_loop_that_breaks(rehearse):
+    sampler = "torch.utils.data.DistributedSampler(held_out, hvd.size(), hvd.rank())"
+    mistakes = {
+        'hvd.DataLoader(held_out, batch_size=64, remainder="uneven")': (
+            f"torch.utils.data.DataLoader(held_out, 8, sampler={sampler}, num_workers=1)"
+        ),
+        "counts[1] += len(y)\n": "counts[1] += len(y)\n        if counts[1] > 20: break\n",
+        REDUCTION: "hvd.broadcast(counts, 0).tolist()",
+    }
+    _, results, _ = rehearse(edited(QUICK_START, SHORT | mistakes), 0)
+    assert results == ["passed", "FAILED", "passed", "passed", "passed"]
+
+
+@pytest.mark.slow
+def test_a_script_that_has_not_ended_is_partly_tested(rehearse):
+    _, results, _ = rehearse(QUICK_START, 0, "--strict", "--steps=12")
+    assert results == ["passed", *["not tested"] * 4]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("example", ["torch", "keras", "tensorflow"])
+def test_the_first_examples_pass(rehearse, example):
+    script = (ROOT / "examples" / example / "digits.py").read_text()
+    _, results, _ = rehearse(script, 0, "--strict", KERAS_BACKEND="tensorflow")
+    assert results[2:] == ["passed"] * 3
+
+
+@pytest.mark.slow
+def test_mistakes_in_keras(rehearse):
+    script = """
+import keras, numpy as np
+import hpc_dl.keras as hvd
+
+hvd.init()
+keras.utils.set_random_seed(0)
+x = np.random.normal(size=(64, 3))
+model = keras.Sequential([keras.Input((3,)), keras.layers.Dense(1)])
+model.compile("sgd", "mse")
+losses = []
+note = keras.callbacks.LambdaCallback(on_epoch_end=lambda epoch, logs: losses.append(epoch))
+saves = hvd.callbacks.CheckpointCallback("checkpoints")
+hvd.fit(model, x, x[:, 0], 8, 4, 0, [note, saves], validation_split=0.25)
+model.evaluate(x, x[:, 0], verbose=0)
+model.evaluate(x[hvd.rank() :: 2], x[hvd.rank() :: 2, 0], verbose=0)
+for rank in range(2):
+    if hvd.rank() == rank:
+        model.save("final.keras"), model.save("final.h5")
+    hvd.broadcast_object(None, rank)
+"""
+    _, results, findings = rehearse(script, 0, KERAS_BACKEND="torch")
+    assert results == ["passed", "FAILED", "FAILED", "FAILED", "passed"]
+    assert findings[0].startswith(f"{line_of(script, 'model.evaluate(x[')}: each rank")
+    assert "final.keras, final.h5" in findings[1]
+    assert "`losses` is a list of 0" in findings[2]
