@@ -67,6 +67,8 @@ class ExitReport:
     summary: str = ""
     traceback: str = ""
     resumable: bool = False
+    remedy: str = ""
+    """Advice for the last line of the launcher's report."""
 
 
 class ExitWithMessage(SystemExit):

@@ -153,10 +153,12 @@ def main(arguments: Sequence[str]) -> None:
 
             error = original_error(error)
         as_horovod.explain_import_error(error)
-        report = describe_error(error)
-        if remedy := as_horovod.keras2_remedy(error):
-            report = replace(report, summary=f"{report.summary.rstrip('.')}. {remedy}")
-            error.add_note(remedy)  # Without a launcher, the traceback is the last output.
+        report = replace(describe_error(error), remedy=as_horovod.keras2_remedy(error))
+        if report.remedy and control is None:  # The traceback is then the last output.
+            error.add_note(report.remedy)
+            report = replace(
+                report, summary=f"{report.summary.rstrip('.')}. {report.remedy}", remedy=""
+            )
 
     if os.getpid() != process:  # The exit of a child that the script forked is not the rank's.
         shutdown.skip_mpi_finalize(report.code)

@@ -1,4 +1,4 @@
-"""A save warns of replicas that differ and of a repeated trial, and errors name a port's mistake."""
+"""A save warns of replicas that differ and of a repeated trial, and errors name the mistake."""
 
 import contextlib
 

@@ -42,7 +42,11 @@ EXCLUDED = {
     "horovod_build": {"torch", "tensorflow", "keras"},
 }
 #: ``plan --model`` builds a model anyway, and must recommend only what the adapter accepts.
-EXCEPTIONS = {("transformer.py", "torch.parallel.build.model_limits")}
+#: A rehearsal has to observe the files that a script opens before it calls hpc_dl.
+EXCEPTIONS = {
+    ("transformer.py", "torch.parallel.build.model_limits"),
+    ("worker.py", "checkpoint.rehearsal.observer.observe_first_start"),
+}
 #: Horovod's API has Keras names in these modules. They are above `keras`, and only forward to it.
 KERAS_FRONTS = {
     *("tensorflow", "tensorflow.elastic", "tensorflow.sync_batch_norm"),

@@ -209,6 +209,8 @@ def _failed_ranks_result(job: JobObservations, failed: Mapping[int, ExitReport])
             f"\nthe script starts its own ranks with torch.multiprocessing, and each of the "
             f"{job.size} ranks did so; launch it with -n 1, or remove the call to spawn"
         )
+    if report.remedy:
+        message += f"\n{report.remedy}"
     error = report.traceback or report.summary or f"exit code {report.code}"
     return JobResult(report.code, message, first, report.traceback, error=error)
 

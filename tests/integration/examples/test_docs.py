@@ -248,7 +248,7 @@ def check(output: str | None) -> None:
 @pytest.mark.promise(
     "can be an ordinary DDP script",
     "One import gives you Horovod's API",
-    "The same API works in Keras 3",
+    "`hvd.fit` takes the arguments that `model.fit` has in one process",
 )
 def test_example(script: Run, said: Callable[[Run], str | None]) -> None:
     check(said(script))

@@ -116,6 +116,4 @@ def test_horovods_recipe_and_a_run_of_0_5_0(launch, tmp_path):
     np.testing.assert_array_equal(weights["upgraded"], weights["old"])
     np.testing.assert_array_equal(weights["resumed"], weights["guide"])
     assert "not reproducible" not in done.stderr
-    summary = next(line for line in reversed(done.stderr.splitlines()) if "'lr'" in line)
-    assert "TF_USE_LEGACY_KERAS=1" in summary
     assert "TF_USE_LEGACY_KERAS=1" in done.stderr.splitlines()[-1], done.stderr

@@ -72,7 +72,7 @@ def test_each_mistake_is_named_with_its_line(rehearse):
         QUICK_START,
         {
             "data, held_out = random_split(TensorDataset(inputs, labels), [1024, 256])": (
-                "order = torch.randperm(1280, generator=torch.Generator().manual_seed(hvd.rank()))\n"
+                "torch.manual_seed(hvd.rank()); order = torch.randperm(1280)\n"
                 "data, held_out = (TensorDataset(inputs[x], labels[x]) for x in order.split(1024))"
             ),
             REDUCTION: "counts.tolist()",
@@ -80,7 +80,7 @@ def test_each_mistake_is_named_with_its_line(rehearse):
             "if hvd.rank() == 0:  # 10.": "if True:  #",
             ", progress=progress": "",
             'if progress["waited"] >= 2:': "if False:",
-            '            print(f"epoch': '            pass\n        if epoch == 2: break\n        (f"',
+            "    checkpoint.save()": "        if epoch == 2: break\n    checkpoint.save()",
         },
     )
     headline, results, findings = rehearse(script, 0)
