@@ -33,9 +33,10 @@ from hpc_dl.core.launcher_env import (
     TIMELINE,
 )
 from hpc_dl.core.resources import cores
+from hpc_dl.core.run_files import SAVES
 from hpc_dl.core.text import plural
 from hpc_dl.errors import OptionError
-from hpc_dl.health.settings import CHOSEN_RUN
+from hpc_dl.health.settings import CHOSEN_RUN, chosen_run
 from hpc_dl.launch.driver.allocation import Allocation, require_allocation, single_node_notice
 from hpc_dl.launch.driver.devices import count_gpus
 from hpc_dl.launch.driver.hostfile import assign_ranks
@@ -456,10 +457,13 @@ def _launch(request: Request, restarts: int, run: Path | None, recoveries: int) 
         request = replace(request, environment={**request.environment, CHOSEN_RUN: str(chosen)})
         try:
             result = launch_with_restarts(request, restarts, *streams, recoveries)
+            own = chosen_run(request.environment)
         finally:
             with suppress(OSError):
                 chosen.unlink()
         run = Path(request.environment[NEW_RUN_DIR])
+        if own and result.code in (0, os.EX_TEMPFAIL):
+            _merge_into(Path(own), run)
         if not run.is_dir():  # The ranks create it only if they have something to record.
             return result.code
     if result is None:
@@ -472,6 +476,14 @@ def _launch(request: Request, restarts: int, run: Path | None, recoveries: int) 
         write_ending(str(run), result.ending())
         (run / LAUNCHER).unlink(missing_ok=True)
     return result.code
+
+
+def _merge_into(own: Path, default: Path) -> None:
+    """Remove the default run directory of a script that has its own, so that it is one run."""
+    with suppress(OSError):
+        if os.listdir(default) == [SAVES]:  # Only the restarts of this launch needed it there.
+            os.replace(default / SAVES, own / SAVES)
+            default.rmdir()
 
 
 @contextmanager

@@ -9,6 +9,7 @@ import importlib
 import logging
 import os
 import re
+import shutil
 import sys
 from contextlib import suppress
 from importlib.machinery import PathFinder
@@ -85,6 +86,14 @@ def node_gpus() -> list[Gpu]:
     return [gpu for gpu in gpus if not (hides_amd and gpu.vendor == "AMD")]
 
 
+def may_have_cuda() -> bool:
+    """Return whether NVIDIA's driver is installed and not hidden. Every rank may ask this."""
+    if os.environ.get("CUDA_VISIBLE_DEVICES") in _NO_GPUS:
+        return False
+    # A container may lack the tool, and WSL has no such device.
+    return os.path.exists(_PLATFORMS["NVIDIA"].device) or bool(shutil.which("nvidia-smi"))
+
+
 def explain_unseen_gpus(framework: str, vendor: str) -> str:
     """Return why a framework probably sees none of a vendor's GPUs, with the remedy."""
     platform = _PLATFORMS[vendor]
@@ -129,7 +138,7 @@ def import_torch_before_tensorflow() -> None:
     major = cuda_major("tensorflow")
     if major is None or major != cuda_major("torch"):
         return
-    if not find_launcher() or not node_gpus():
+    if not find_launcher() or not may_have_cuda():
         return
     horovod = None if wanted == "torch" else installed_horovod()
     if horovod is None or not horovod.nccl or "tensorflow" not in horovod.frameworks:

@@ -114,7 +114,11 @@ def share_key(communicator: Communicator) -> None:
     """Give all ranks of a job over MPI one key. The other communicators have one already."""
     is_mpi = is_instance(communicator, "hpc_dl.comm.mpi.communicator", "MpiCommunicator")
     if is_mpi and communicator.size > 1:
-        broadcast_key(communicator.rank, lambda row: communicator.broadcast(np.asarray(row), 0))
+        broadcast_key(
+            communicator.rank,
+            communicator.size,
+            lambda row: communicator.broadcast(np.asarray(row), 0),
+        )
 
 
 def _check_size(communicator: Communicator) -> None:

@@ -6,7 +6,7 @@ import os
 import shlex
 import stat
 
-from hpc_dl.core.launcher_env import LAUNCH_SECRET
+from hpc_dl.core.launcher_env import is_one_step
 from hpc_dl.core.signing import job_key, signature
 from hpc_dl.errors import OptionError
 
@@ -15,8 +15,7 @@ log = logging.getLogger("hpc_dl.comm")
 SECRET_FILE = "HPC_DL_SECRET_FILE"
 #: The remedy if the ranks of one job have different keys.
 SAME_KEY = (
-    f"give all ranks the same {LAUNCH_SECRET} or the same file in {SECRET_FILE}, or unset both "
-    "variables to run without a key"
+    f"start all ranks with the same environment, and the same key file in {SECRET_FILE} or none"
 )
 _MIN_BYTES = 16
 _MAX_BYTES = 4096
@@ -31,10 +30,15 @@ def find_key(size: int) -> bytes:
     Raises:
         OptionError: The file is not private, cannot be read, or is too short.
     """
-    if key := job_key():
+    if key := job_key(size):
         return key
     secret = _read(_path()) if _path() else b""
-    return signature(secret, f"job {_step(size)}") if secret else b""
+    if not secret:
+        return b""
+    # A script may also run one srun for each node, or connect the torchrun agents of several jobs.
+    # Such ranks have different IDs, and must still derive the same key.
+    names = ("SLURM_JOB_ID", "SLURM_STEP_ID") if is_one_step(size) else ()
+    return signature(secret, f"job {'.'.join(os.environ.get(name, '') for name in names)}")
 
 
 def warn_if_missing() -> None:
@@ -87,15 +91,3 @@ def _read(path: str) -> bytes:
         f"{SECRET_FILE} names {path}, which {problem}. Name another path or remove this file, and "
         f"{_how_to_create(path)}"
     )
-
-
-def _step(size: int) -> str:
-    """Return the IDs of the Slurm job and step, if that step has started all ranks.
-
-    A script may also run one srun for each node, or connect the torchrun agents of several jobs.
-    Such ranks have different IDs, and must still derive the same key.
-    """
-    tasks = os.environ.get("SLURM_STEP_NUM_TASKS", "1")
-    if tasks not in (str(size), os.environ.get("GROUP_WORLD_SIZE")):
-        return ""
-    return f"{os.environ.get('SLURM_JOB_ID', '')}.{os.environ.get('SLURM_STEP_ID', '')}"

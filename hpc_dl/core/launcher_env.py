@@ -34,8 +34,11 @@ ROSTER = "HPC_DL_ROSTER"
 LOCAL_ROSTER = "HPC_DL_LAUNCH_ROSTER"
 #: The secret that authenticates the members of a job.
 ROSTER_SECRET = "HPC_DL_ROSTER_SECRET"
-#: The job's key, which `hpc-dl launch` or the supervisor draws for each start.
+#: The key that `hpc-dl launch` draws for each start.
 LAUNCH_SECRET = "HPC_DL_LAUNCH_SECRET"
+#: The key that the supervisor draws for each start. Open MPI's mpirun passes on only variables
+#: with this prefix to the hosts that it reaches over ssh.
+SUPERVISOR_SECRET = "OMPI_HPC_DL_SUPERVISOR_SECRET"
 #: The minimum and maximum size of an elastic job, such as ``2:8``.
 ELASTIC = "HPC_DL_ELASTIC"
 #: Seconds that an elastic job waits while it is below its minimum size.
@@ -289,6 +292,28 @@ def _is_srun(launcher: Launcher, environ: Mapping[str, str]) -> bool:
     tasks = _number(environ.get("SLURM_STEP_NUM_TASKS"))
     by_hydra = "MPI_LOCALRANKID" in environ
     return tasks is not None and launcher.size in (None, tasks) and not by_hydra
+
+
+def is_one_step(size: int) -> bool:
+    """Return whether one Slurm step or one torchrun agent has started all ranks of a world.
+
+    The answer is the same on all of them. A step may start the ranks through one agent per task.
+    """
+    launcher = find_launcher()
+    if launcher is None or launcher.size != size:
+        return False
+    if launcher.name in _AGENTS:
+        tasks = os.environ.get("SLURM_STEP_NUM_TASKS", "1")
+        return os.environ.get(_AGENTS[launcher.name]) in ("1", tasks)
+    return _is_srun(launcher, os.environ)
+
+
+def is_one_mpirun(size: int) -> bool:
+    """Return whether one mpirun or mpiexec has started all ranks of a world."""
+    launcher = find_launcher()
+    if launcher is None or launcher.size != size:
+        return False
+    return launcher.name in (_OPEN_MPI, _PMI_LAUNCHER)
 
 
 def _first_number(names: str, environ: Mapping[str, str]) -> int | None:

@@ -19,7 +19,6 @@ import tempfile
 import traceback
 from collections.abc import Mapping, MutableMapping, Sequence
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 
 from hpc_dl.core.files import make_private_folder
@@ -127,7 +126,7 @@ def main(arguments: Sequence[str]) -> None:
         if LOCAL_ROSTER in os.environ:
             from hpc_dl.launch.rank import mpi_guard
 
-            mpi_guard.start(expected, partial(_end_rank, control))
+            mpi_guard.warn_at_import()
         if record is not None:
             from hpc_dl.launch.rank import lightning
 
@@ -181,13 +180,6 @@ def main(arguments: Sequence[str]) -> None:
         raise SystemExit(report.code)
     if report.resumable and control is None and record is None:
         raise SystemExit(os.EX_TEMPFAIL)
-
-
-def _end_rank(control: socket.socket | None, error: Exception) -> None:
-    """Report an error from another thread than the script's, and exit at once."""
-    shutdown.flush_output()
-    _send_report(control, ExitReport(1, summarize(error)))
-    os._exit(1)
 
 
 def _prepare(place: RankPlacement, expected: int, is_shell: bool = False) -> None:

@@ -180,7 +180,8 @@ def _communicator(comm: Any, framework: str | None) -> tuple[Communicator, Choic
 
         given = MpiCommunicator(comm)
         # Keys that parts of a job drew for themselves would keep their ranks from meeting later.
-        if comm.size == sys.modules["mpi4py.MPI"].COMM_WORLD.size:
+        # A communicator is larger than that if it connects several MPI jobs.
+        if comm.size >= sys.modules["mpi4py.MPI"].COMM_WORLD.size:
             share_key(given)
         return given, Choice("mpi", "an MPI communicator was given to init()")
     if isinstance(comm, Sequence):

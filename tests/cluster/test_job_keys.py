@@ -78,3 +78,54 @@ def test_a_second_job_on_the_same_port_is_refused(
         assert len(key) == 64
         assert f":{port} belongs to a job with another key" in refusal
     assert "its own MASTER_PORT" in refusal
+
+
+WORLD = """
+import os
+from hpc_dl import world
+
+world.init_framework("torch")
+assert world.allgather_object(world.rank()) == [0, 1]
+try:
+    from hpc_dl.core.signing import job_key
+except ImportError:  # in release 0.5.0, which is the control
+    job_key = bytes
+open(f"key.{world.rank()}", "w").write(job_key().hex() or "none")
+"""
+#: Stands in for ssh, which passes no variable of the job on.
+SSH = """#!/bin/sh
+while [ "$1" != remote ]; do shift; done
+shift
+env -i PATH="$PATH" PYTHONPATH="$PYTHONPATH" HOME="$HOME" sh -c "$*"
+"""
+RANK = "WORLD_SIZE=2 MASTER_ADDR=127.0.0.1 MASTER_PORT=$PORT $PYTHON world.py"
+MPIRUN = (
+    "mpirun --allow-run-as-root --prtemca plm ssh --prtemca ras ^slurm --bind-to none -x "
+    "MASTER_ADDR=127.0.0.1 -x MASTER_PORT=$PORT --prtemca plm_ssh_agent $PWD/ssh "
+    "--prtemca plm_ssh_no_tree_spawn 1 --host localhost,remote -n 2 $PYTHON world.py"
+)
+
+
+@pytest.mark.parametrize(
+    ("line", "has_key"),
+    [(f'./ssh remote "RANK=1 {RANK}" & RANK=0 {RANK} && wait $!', False), (MPIRUN, True)],
+    ids=["by hand", "mpirun"],
+)
+def test_a_supervised_script_starts_some_ranks_over_ssh(
+    cluster: Cluster, tmp_path: Path, line: str, has_key: bool
+) -> None:
+    (tmp_path / "world.py").write_text(WORLD)
+    (tmp_path / "ssh").write_text(SSH)
+    (tmp_path / "ssh").chmod(0o755)
+    (tmp_path / "ranks.sh").write_text(line)
+    supervise = f"{sys.executable} -m hpc_dl.cli supervise bash ranks.sh"
+    (tmp_path / "job.sbatch").write_text(f"#!/bin/bash\n{supervise}\n")
+    done = cluster.run(
+        ["sbatch", "--wait", "--time=10", "--nodes=1", "--output=log", "job.sbatch"],
+        folder=tmp_path,
+        PORT=str(free_port()),
+        PYTHON=sys.executable,
+    )
+    assert done.returncode == 0, result(tmp_path, "log")
+    assert result(tmp_path, "key.0") == result(tmp_path, "key.1") != ""
+    assert (result(tmp_path, "key.0") != "none") == has_key

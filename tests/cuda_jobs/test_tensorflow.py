@@ -136,7 +136,7 @@ from pathlib import Path
 from hpc_dl.comm import cuda_builds
 
 cuda_builds.cuda_major = lambda framework: 12  # as with the extra tensorflow-cuda
-cuda_builds.node_gpus = lambda: ["a GPU"]
+cuda_builds.may_have_cuda = lambda: True
 __import__(sys.argv[1])
 import hpc_dl.tensorflow, torch
 

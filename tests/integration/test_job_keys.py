@@ -14,7 +14,7 @@ from two_jobs import result
 from waiting import wait_until
 
 from hpc_dl.core.framework_variables import NETWORK_VARIABLES
-from hpc_dl.core.launcher_env import LAUNCHER_VARIABLES
+from hpc_dl.core.launcher_env import LAUNCHER_VARIABLES, SUPERVISOR_SECRET
 from hpc_dl.launch.driver.mpirun import find_mpirun, start_environment
 from hpc_dl.launch.ports import free_port
 
@@ -128,6 +128,30 @@ def test_a_second_torchrun_on_the_same_port_is_refused(
     assert result(tmp_path, "log").count("runs without a key") == (not has_file)
 
 
+ACROSS_LAUNCHES = """
+import sys
+import torch
+import torch.distributed as dist
+import hpc_dl.torch
+
+rank, port = map(int, sys.argv[1:])
+dist.init_process_group("hpc_dl", f"tcp://127.0.0.1:{port}", rank=rank, world_size=2)
+total = torch.ones(1)
+dist.all_reduce(total)
+assert total.item() == 2
+dist.destroy_process_group()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.needs("torch")
+def test_a_world_may_span_several_launches(start: Start, tmp_path: Path) -> None:
+    (tmp_path / "train.py").write_text(ACROSS_LAUNCHES)
+    port = free_port()
+    jobs = [start(*LAUNCH[:-1], 1, "train.py", rank, port) for rank in range(2)]
+    assert [job.wait(TIMEOUT) for job in jobs] == [0, 0], result(tmp_path, "log")
+
+
 RESTARTED = """
 import os, sys, time
 from hpc_dl import world
@@ -206,11 +230,11 @@ def test_the_ranks_of_horovodrun_use_the_key_file(
 
 def test_mpi_ranks_with_different_keys_form_no_world(start: Start, tmp_path: Path) -> None:
     one, two = (
-        ["-n", "1", "env", f"HPC_DL_LAUNCH_SECRET={key}", sys.executable, "-c", KEYS, "mpi"]
+        ["-n", "1", "env", f"{SUPERVISOR_SECRET}={key}", sys.executable, "-c", KEYS, "mpi"]
         for key in ("one", "two")
     )
     assert start(*mpirun(), *one, ":", *two).wait(TIMEOUT) != 0
-    assert "different values of HPC_DL_LAUNCH_SECRET" in result(tmp_path, "log")
+    assert "keys of different jobs" in result(tmp_path, "log")
     assert not result(tmp_path, "keys")
 
 

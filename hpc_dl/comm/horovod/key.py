@@ -19,7 +19,7 @@ def agree_on_key(world: OverHorovod, framework: str) -> None:
     # rank with another key is noticed only at the first object that it sends or receives.
     may_communicate = framework == "torch"
     if may_communicate and world.hvd.mpi_enabled():
-        broadcast_key(world.rank, lambda row: world.broadcast(np.asarray(row), 0))
+        broadcast_key(world.rank, world.size, lambda row: world.broadcast(np.asarray(row), 0))
         return
     # horovodrun's rendezvous is open to anyone, so its ranks cannot be trusted with a key.
     key = find_key(world.size)
@@ -29,4 +29,4 @@ def agree_on_key(world: OverHorovod, framework: str) -> None:
             raise LaunchError(f"the key of {list_ranks(others, 16)} is not rank 0's; {SAME_KEY}")
     if not key and world.rank == 0:
         warn_if_missing()
-    adopt_key(key)
+    adopt_key(key, world.size)

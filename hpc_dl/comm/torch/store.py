@@ -130,7 +130,7 @@ def find_job() -> JobIdentity:
     store = dist.PrefixStore(f"hpc_dl/{_worlds}", job.store)
     _worlds += 1
     joined = join_once(job._replace(store=store))
-    adopt_key(job.key)
+    adopt_key(job.key, job.size)
     return joined
 
 
@@ -215,7 +215,7 @@ def _meet_over_mpi() -> JobIdentity:
         text = f"{host}:{store.port}".encode()
         place[: len(text)] = np.frombuffer(text, np.uint8)
     comm.Bcast(place, 0)
-    broadcast_key(comm.rank, comm.Bcast)
+    broadcast_key(comm.rank, comm.size, comm.Bcast)
     if comm.rank > 0:
         address, _, port = place.tobytes().rstrip(b"\0").decode().rpartition(":")
         with _readable_errors(address, int(port)):

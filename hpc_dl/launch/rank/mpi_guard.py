@@ -1,44 +1,43 @@
-"""Stop a rank that initializes MPI although no mpirun has started it.
+"""Notice a rank that initializes MPI although no mpirun has started it.
 
-Each rank would be rank 0 of a world of its own, and overwrite the files of the others. Any library
-may initialize MPI at any time, so a thread looks for that.
+Each rank would be rank 0 of a world of its own. An error would fail another library's import, so
+the rank warns then, and fails once its script has ended, as it does under the wrong mpirun.
 """
 
 import sys
-import threading
-import time
-from collections.abc import Callable
-from contextlib import suppress
+from types import ModuleType
 
-from hpc_dl.core.launcher_env import NO_MPIRUN_REMEDY
+from hpc_dl.core.import_hooks import warn_on_first_rank, when_imported
+from hpc_dl.core.launcher_env import NO_MPIRUN_REMEDY, runs_as_horovod
 from hpc_dl.errors import LaunchError
 
-_POLL_INTERVAL = 0.25
+
+def warn_at_import() -> None:
+    """Warn as soon as the script imports a module that initializes MPI."""
+
+    def warn(module: ModuleType) -> None:
+        warn_on_first_rank(
+            f"the script imports {module.__name__}, but {NO_MPIRUN_REMEDY}. If it initializes "
+            "MPI, each rank runs alone, and the job fails at its end"
+        )
+
+    for name in _modules():
+        when_imported(name, warn)
 
 
 def check(size: int) -> None:
     """Raise a `LaunchError` if this one of ``size`` ranks has initialized MPI or Horovod."""
-    for name in ("mpi4py.MPI", "horovod.torch", "horovod.tensorflow"):
+    for name in _modules():
         module = sys.modules.get(name)
-        # Under --as-horovod, Horovod's names belong to our own adapters.
-        if module is None or module.__name__ != name:
+        if module is None or module.__name__ != name:  # The script may have made it an alias.
             continue
-        with suppress(AttributeError):  # The script is still importing it.
-            if module.Is_initialized() if name == "mpi4py.MPI" else module.is_initialized():
-                raise LaunchError(
-                    f"{size} ranks were started, but {name} sees a world of 1: {NO_MPIRUN_REMEDY}"
-                )
+        if module.Is_initialized() if name == "mpi4py.MPI" else module.is_initialized():
+            raise LaunchError(
+                f"{size} ranks were started, but {name} sees a world of 1: {NO_MPIRUN_REMEDY}"
+            )
 
 
-def start(size: int, end_rank: Callable[[LaunchError], object]) -> None:
-    """Repeat `check` in the background, and pass its error to ``end_rank``."""
-
-    def watch() -> None:
-        try:
-            while True:
-                time.sleep(_POLL_INTERVAL)
-                check(size)
-        except LaunchError as error:
-            end_rank(error)
-
-    threading.Thread(target=watch, name="hpc_dl.mpi_guard", daemon=True).start()
+def _modules() -> tuple[str, ...]:
+    if runs_as_horovod():  # Horovod's names then belong to our own adapters.
+        return ("mpi4py.MPI",)
+    return "mpi4py.MPI", "horovod.torch", "horovod.tensorflow"

@@ -259,7 +259,7 @@ class Supervisor:
     def start_script(self, variables: Dict[str, str], **options: Any) -> "subprocess.Popen[bytes]":
         """Start the job script with additional variables, and options for `subprocess.Popen`."""
         own = {"HPC_DL_SUPERVISOR": str(os.getpid()), "HPC_DL_LAUNCH_PORT": str(free_port())}
-        own["HPC_DL_LAUNCH_SECRET"] = os.urandom(32).hex()  # the key of this start
+        own["OMPI_HPC_DL_SUPERVISOR_SECRET"] = os.urandom(32).hex()  # the key of this start
         return subprocess.Popen(
             ["bash", self.options.script],
             env=dict(self.environ, **own, **variables),

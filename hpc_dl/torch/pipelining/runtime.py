@@ -19,6 +19,7 @@ from hpc_dl.comm.torch.failures import LAUNCHER_GRACE
 from hpc_dl.comm.torch.store import dist
 from hpc_dl.core.arrays import NAME_IN_MODEL
 from hpc_dl.core.compiled_names import renamed_like
+from hpc_dl.core.key_file import find_key
 from hpc_dl.errors import (
     CheckpointError,
     HpcDlError,
@@ -102,7 +103,8 @@ class Pipeline:
             dist.broadcast(
                 torch.zeros(1, device=device), dist.get_global_rank(self._group, 0), self._group
             )
-        self._stages = Stages(splitter, Groups(self._group, host), device, is_global)
+        groups = Groups(self._group, host, find_key(dist.get_world_size()))
+        self._stages = Stages(splitter, groups, device, is_global)
         guard_save_pretrained(module)
         self._trainable: list[tuple[str, torch.Tensor, bool]] = []
         for weight in splitter.weights:

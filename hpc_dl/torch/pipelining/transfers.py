@@ -32,6 +32,8 @@ class Groups(NamedTuple):
 
     device: Any
     host: Any
+    key: bytes
+    """The key of the default process group's ranks, which need not have called ``hvd.init``."""
 
 
 class StageMessage(NamedTuple):
@@ -263,7 +265,7 @@ class Transfers:
     def _send_header(self, stage: int, number: int) -> None:
         if self._is_local(stage):
             return
-        header = dumps(self._headers[stage, number])
+        header = dumps(self._headers[stage, number], key=self._groups.key)
         data = torch.frombuffer(bytearray(header), dtype=torch.uint8)
         for x in (torch.tensor([len(data)], device="cpu"), data):
             # Tag 0 is that of the tensors, which on CPUs use the same group.
@@ -275,7 +277,7 @@ class Transfers:
         dist.recv(size, self._peer(stage), self._groups.host, stage + 1)
         data = torch.empty(int(size), dtype=torch.uint8, device="cpu")
         dist.recv(data, self._peer(stage), self._groups.host, stage + 1)
-        self._headers[stage, number] = loads(data.numpy().data)
+        self._headers[stage, number] = loads(data.numpy().data, key=self._groups.key)
 
 
 def start(ops: Ops) -> Ops:

@@ -198,16 +198,17 @@ def test_an_mpirun_that_is_broken_or_wanted_is_an_error(machine, body, options, 
 @pytest.mark.parametrize(
     "script",
     [
-        "from mpi4py import MPI; time.sleep(1000)",
+        "from mpi4py import MPI",
         "from mpi4py import MPI; MPI.Finalize()",
         "from hpc_dl.comm import make; make('mpi')",
     ],
-    ids=["long", "finalized", "communicator"],
+    ids=["initialized", "finalized", "communicator"],
 )
 def test_an_mpi_world_of_one_rank_is_an_error(machine, script):
     code, _, err = machine.launch(script)
     assert code == 1
-    assert "Load your site's MPI module" in err
+    assert "Load your site's MPI module" in err.splitlines()[-1]
+    assert err.count("the script imports mpi4py.MPI") == 1
 
 
 HANDLER = """

@@ -2,6 +2,8 @@
 
 import functools
 import json
+import os
+import sys
 from types import SimpleNamespace
 
 import pytest
@@ -71,6 +73,19 @@ def test_gpus_that_are_hidden_on_purpose_cause_no_warning(platform, monkeypatch,
     monkeypatch.delenv("ROCR_VISIBLE_DEVICES")
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
     assert not warning(caplog)
+
+
+def test_the_import_of_tensorflow_runs_no_program(platform, monkeypatch):
+    """It happens on every rank."""
+    imported = []
+    monkeypatch.delitem(sys.modules, "tensorflow", raising=False)
+    monkeypatch.setenv("HPC_DL_COMM", "torch")
+    monkeypatch.setattr(cuda_builds, "cuda_major", lambda _: 12)
+    monkeypatch.setattr(cuda_builds, "find_launcher", lambda: "srun")
+    monkeypatch.setattr(cuda_builds, "find_gpus", lambda **_: pytest.fail("the GPUs were listed"))
+    monkeypatch.setattr(cuda_builds, "importlib", SimpleNamespace(import_module=imported.append))
+    cuda_builds.import_torch_before_tensorflow()
+    assert imported == ["torch"] * (platform == "CUDA" or os.path.exists("/dev/nvidiactl"))
 
 
 def test_the_preflight_does_not_blame_the_driver(platform, monkeypatch):

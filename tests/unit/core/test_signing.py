@@ -15,7 +15,13 @@ import pytest
 
 from hpc_dl.core import connection, key_file, signing
 from hpc_dl.core.key_file import SECRET_FILE, find_key
-from hpc_dl.core.launcher_env import LAUNCH_SECRET, ROSTER_SECRET
+from hpc_dl.core.launcher_env import (
+    EXPECTED_SIZE,
+    LAUNCH_SECRET,
+    LAUNCHER_VARIABLES,
+    ROSTER_SECRET,
+    SUPERVISOR_SECRET,
+)
 from hpc_dl.core.signing import dumps, job_key, loads
 from hpc_dl.errors import HpcDlError, OptionError
 from hpc_dl.launch.driver.request import Request, plan_job
@@ -25,9 +31,10 @@ ROOT = Path(__file__).parents[3]
 
 @pytest.fixture(autouse=True)
 def _outside_a_job(monkeypatch):
-    monkeypatch.setattr(signing, "_adopted", b"")
+    monkeypatch.setattr(signing, "_adopted", None)
     of_slurm = [name for name in os.environ if name.startswith("SLURM_")]
-    for name in (LAUNCH_SECRET, ROSTER_SECRET, SECRET_FILE, "GROUP_WORLD_SIZE", *of_slurm):
+    keys = (LAUNCH_SECRET, SUPERVISOR_SECRET, ROSTER_SECRET, SECRET_FILE)
+    for name in (*keys, *LAUNCHER_VARIABLES, *of_slurm):
         monkeypatch.delenv(name, raising=False)
 
 
@@ -41,7 +48,7 @@ def path(tmp_path, monkeypatch):
 
 
 def test_a_message_with_a_wrong_signature_is_never_unpickled(monkeypatch):
-    monkeypatch.setenv(LAUNCH_SECRET, "this job")
+    signing.adopt_key(b"this job", 2)
     value = Counter("aab")
     signed = bytes(dumps(value))
     assert loads(signed) == value
@@ -69,7 +76,8 @@ def test_each_launch_draws_a_key_and_inherits_none(tmp_path):
 def test_the_launchers_key_precedes_the_file(path, monkeypatch):
     from_file = find_key(2)
     monkeypatch.setenv(LAUNCH_SECRET, "drawn")
-    assert b"" != from_file != find_key(2) == job_key()
+    monkeypatch.setenv(EXPECTED_SIZE, "2")
+    assert b"" != from_file != find_key(2) == job_key(2)
 
 
 @pytest.mark.parametrize(
@@ -106,20 +114,57 @@ def test_the_warning_about_a_missing_file_says_how_to_create_it(path, caplog):
     assert len(find_key(2)) == 32
 
 
-@pytest.mark.parametrize(
-    ("tasks", "agents", "distinct"),
-    [("8", "", 3), ("2", "2", 3), ("1", "2", 1), ("4", "", 1)],
-    ids=["srun", "srun torchrun", "an srun for each agent", "an srun for each node"],
-)
-def test_the_ids_of_a_step_count_if_it_has_all_ranks(path, monkeypatch, tasks, agents, distinct):
-    monkeypatch.setenv("SLURM_STEP_NUM_TASKS", tasks)
-    monkeypatch.setenv("GROUP_WORLD_SIZE", agents)
+def by_srun(tasks):
+    return {"SLURM_PROCID": 0, "SLURM_STEP_NUM_TASKS": tasks}
+
+
+def by_torchrun(agents):
+    return {"RANK": 0, "WORLD_SIZE": 8, "TORCHELASTIC_RESTART_COUNT": 0, "GROUP_WORLD_SIZE": agents}
+
+
+def by_mpirun(size):
+    return {"OMPI_COMM_WORLD_RANK": 0, "OMPI_COMM_WORLD_SIZE": size}
+
+
+#: Ways to start a world of 8: the variables, and whether the supervisor's key and the IDs count.
+STARTS = {
+    "srun": (by_srun(8), True, True),
+    "srun with PMI": (by_srun(8) | {"PMI_RANK": 0, "PMI_SIZE": 8}, True, True),
+    "srun torchrun": (by_srun(2) | by_torchrun(2), True, True),
+    "one agent": (by_torchrun(1), True, True),
+    "mpirun": (by_mpirun(8), True, False),
+    "mpirun, whose daemons are a step of 8": (by_mpirun(8) | by_srun(8), True, False),
+    "an srun for each agent": (by_srun(1) | by_torchrun(2), False, False),
+    "an srun for each node": (by_srun(4), False, False),
+    "an mpirun for each node": (by_mpirun(4), False, False),
+    "agents over ssh": (by_torchrun(2), False, False),
+    "by hand": ({"RANK": 0, "WORLD_SIZE": 8, "LOCAL_WORLD_SIZE": 8}, False, False),
+    "no launcher": ({}, False, False),
+}
+
+
+@pytest.mark.parametrize("start", STARTS)
+def test_only_what_all_ranks_must_share_enters_the_key(path, monkeypatch, start):
+    variables, has_drawn_key, has_ids = STARTS[start]
+    for name, value in variables.items():
+        monkeypatch.setenv(name, str(value))
     keys = set()
     for job, step in (("7", "0"), ("7", "0"), ("7", "1"), ("8", "0")):
         monkeypatch.setenv("SLURM_JOB_ID", job)
         monkeypatch.setenv("SLURM_STEP_ID", step)
         keys.add(find_key(8))
-    assert len(keys) == distinct
+    assert len(keys) == (3 if has_ids else 1)
+    monkeypatch.setenv(SUPERVISOR_SECRET, "drawn")
+    assert (find_key(8) not in keys) == has_drawn_key
+
+
+def test_the_key_of_a_launch_is_not_that_of_a_larger_world(monkeypatch):
+    monkeypatch.setenv(LAUNCH_SECRET, "drawn")
+    monkeypatch.setenv(EXPECTED_SIZE, "4")
+    signing.adopt_key(find_key(4), 4)
+    assert job_key() != b"" == find_key(8)
+    signing.adopt_key(find_key(8), 8)
+    assert bytes(dumps([1])) == pickle.dumps([1])
 
 
 def test_a_handshake_holds_only_for_the_listener_that_was_called():
