@@ -308,6 +308,12 @@ class RunPositionWriter:
         position = RunPosition(done, all_steps, rate, now, *self._recent(), self._counted)
         _write(self._path, position._asdict())
 
+    def finish(self, epoch: int, step: int) -> None:
+        """Write the last position, also of a run that ends early."""
+        if self._marks and self._marks[-1].steps != epoch * self._steps + step:
+            self._next = 0.0
+            self.step(epoch, step)
+
     def _recent(self) -> tuple[float | None, float | None, float | None]:
         """Return the steps/s, batch size and waiting fraction over the second half of the run."""
         end = self._marks[-1]

@@ -339,6 +339,8 @@ class ReportRecorder:
         if self._unwritten is not None:
             self._write(tuple(self._unwritten), self._unwritten, at_once=True)
         self._recorder.close_metrics()
+        if self._position is not None:
+            self._position.finish(0, self._step)
         if complete:
             if reason := describe_divergence(self.folder):
                 log.warning("the run has diverged: %s", reason)

@@ -3,12 +3,14 @@
 import json
 import re
 import signal
+import subprocess
+import sys
 from collections.abc import Callable, Mapping
 from functools import cache
 from pathlib import Path
 
 import pytest
-from job_runs import FRAMEWORKS, TIMEOUT, TORCH_FIRST, Finished, RunJob, run_in_turn
+from job_runs import FRAMEWORKS, ROOT, TIMEOUT, TORCH_FIRST, Finished, RunJob, run_in_turn
 from PIL import Image
 
 from hpc_dl.observe import read_metrics
@@ -213,3 +215,13 @@ def test_momentum_is_taken_once(framework: str, trained: Trained) -> None:
     summary = trained(framework, "dgc").summary
     assert summary["test_accuracy"] >= 0.9
     assert summary["bytes_dense"] > 5 * summary["bytes_sent"] > 0
+
+
+@pytest.mark.slow
+@pytest.mark.needs("torch")
+def test_a_launch_leaves_one_run_directory(tmp_path: Path) -> None:
+    launch = [sys.executable, "-m", "hpc_dl.cli", "launch", "-n", "2"]
+    command = [*launch, str(ROOT / "jobs/digits.py"), "--epochs=2"]
+    subprocess.run(command, cwd=tmp_path, stdin=subprocess.DEVNULL, timeout=TIMEOUT, check=True)
+    (run,) = (tmp_path / "runs").iterdir()
+    assert (run / "summary.json").exists()

@@ -307,6 +307,13 @@ def test_a_stopped_job_saves_and_resumes(tmp_path, has_torch, number):
     assert machine.launch(UNTIL_STOPPED)[0] == 0
 
 
+def test_status_shows_the_last_step_of_a_run_that_ends_early(machine):
+    script = "from hpc_dl import world\nworld.init_framework()\n"
+    script += "for step in (1, 2, 3): world.report(loss=1.0, step=step, of=4)"
+    assert machine.launch(script)[0] == 0
+    assert "75 %" in finish(machine.start("status"))[1]
+
+
 def test_only_rank_0_reads_the_input(machine):
     (machine.folder / "input").write_text("skipped\nline\n")
     with open(machine.folder / "input", "rb", buffering=0) as file:
