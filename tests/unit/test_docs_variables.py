@@ -16,7 +16,10 @@ PAGES += [ROOT / "hpc_dl/README.md"]
 def test_every_variable_is_in_the_table() -> None:
     sources = [*(ROOT / "hpc_dl").rglob("*.py"), *(ROOT / "slurm").glob("*.j2")]
     text = "\n".join(path.read_text() for path in sources)
-    used = set(re.findall(r"\bHPC_DL_[A-Z_]*[A-Z]\b", text)) - {"HPC_DL_LOCAL", "HPC_DL_LAUNCH"}
+    used = set(re.findall(r"\b(?:OMPI_)?(HPC_DL_[A-Z_]*[A-Z])\b", text)) - {
+        "HPC_DL_LOCAL",
+        "HPC_DL_LAUNCH",
+    }
     documented = set(
         re.findall(r"HPC_DL_[A-Z_]*[A-Z]\b", "".join(page.read_text() for page in PAGES))
     )

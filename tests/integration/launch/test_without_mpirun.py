@@ -207,8 +207,13 @@ def test_an_mpirun_that_is_broken_or_wanted_is_an_error(machine, body, options, 
 def test_an_mpi_world_of_one_rank_is_an_error(machine, script):
     code, _, err = machine.launch(script)
     assert code == 1
-    assert "Load your site's MPI module" in err.splitlines()[-1]
-    assert err.count("the script imports mpi4py.MPI") == 1
+    assert re.search("failed with exit code 1: .*Load your site's MPI module", err)
+
+
+@pytest.mark.needs("mpi4py")
+def test_the_import_of_mpi_warns_at_once(machine):
+    code, _, err = machine.launch("if not RANK: from mpi4py import MPI; os._exit(3)")
+    assert (code, err.count("the script imports mpi4py.MPI")) == (3, 1)
 
 
 HANDLER = """
