@@ -198,16 +198,22 @@ def test_an_mpirun_that_is_broken_or_wanted_is_an_error(machine, body, options, 
 @pytest.mark.parametrize(
     "script",
     [
-        "from mpi4py import MPI; time.sleep(1000)",
+        "from mpi4py import MPI",
         "from mpi4py import MPI; MPI.Finalize()",
         "from hpc_dl.comm import make; make('mpi')",
     ],
-    ids=["long", "finalized", "communicator"],
+    ids=["initialized", "finalized", "communicator"],
 )
 def test_an_mpi_world_of_one_rank_is_an_error(machine, script):
     code, _, err = machine.launch(script)
     assert code == 1
-    assert "Load your site's MPI module" in err
+    assert re.search("failed with exit code 1: .*Load your site's MPI module", err)
+
+
+@pytest.mark.needs("mpi4py")
+def test_the_import_of_mpi_warns_at_once(machine):
+    code, _, err = machine.launch("if not RANK: from mpi4py import MPI; os._exit(3)")
+    assert (code, err.count("the script imports mpi4py.MPI")) == (3, 1)
 
 
 HANDLER = """
@@ -304,6 +310,13 @@ def test_a_stopped_job_saves_and_resumes(tmp_path, has_torch, number):
     code, _, err = finish(job)
     assert (code, err.count("run the same command again")) == (75, 1)
     assert machine.launch(UNTIL_STOPPED)[0] == 0
+
+
+def test_status_shows_the_last_step_of_a_run_that_ends_early(machine):
+    script = "from hpc_dl import world\nworld.init_framework()\n"
+    script += "for step in (1, 2, 3): world.report(loss=1.0, step=step, of=4)"
+    assert machine.launch(script)[0] == 0
+    assert "75 %" in finish(machine.start("status"))[1]
 
 
 def test_only_rank_0_reads_the_input(machine):
