@@ -16,7 +16,7 @@ from hpc_dl.comm.protocol import Array
 from hpc_dl.core.keras_api import inner_optimizer, keras_of, variable_path
 from hpc_dl.core.omissions import warn_of_omission
 from hpc_dl.keras.backend import NAME, is_sparse, to_numpy, without_autograph
-from hpc_dl.world import ProcessSet, broadcast_object, rank
+from hpc_dl.world import ProcessSet, broadcast_object, rank, size
 
 #: The owner and the state (a seed and a counter) of each ``SeedGenerator``.
 Seeds = dict[Any, tuple[str, tuple[int, ...]]]
@@ -79,6 +79,19 @@ def warn_of_masked_loss(model: Any) -> None:
         )
 
 
+def warn_of_summed_loss(model: Any) -> None:
+    """Warn if the ranks average a loss that one process would sum over the whole batch."""
+    losses = keras.tree.flatten(getattr(model, "loss", None))
+    if any(getattr(loss, "reduction", None) == "sum" for loss in losses):
+        warn_of_omission(
+            "weight",
+            f"the loss has reduction='sum', but the ranks average it, so it and its gradient are "
+            f"{size()} times smaller than in one process. Use the default reduction, or for the "
+            "sum of the gradients, compile with DistributedOptimizer(optimizer, op=hvd.Sum)",
+            rank(),
+        )
+
+
 def read_seeds(model: Any) -> Seeds:
     """Return the states of a model's seed generators, and of Keras' global one if it exists."""
     owners = {
@@ -131,9 +144,8 @@ def warn_of_common_batches(digests: Array) -> None:
     if len(digests) > 1 and digests[0] and (digests == digests[0]).all():
         warn_of_omission(
             "data",
-            "all ranks train on the same batches, so together they do the work of one. Replace "
-            "model.fit(...) with hvd.fit(model, ...), which divides the data, or give each rank "
-            "its own share",
+            "all ranks train on the same batches, so together they do the work of one. Give each "
+            "rank its own share of the data, as hvd.fit(model, ...) does in place of model.fit()",
             rank(),
         )
 

@@ -346,6 +346,14 @@ def test_files_are_written_once_and_are_complete(options, folder, device, capsys
     assert not warned()
 
 
+@without_jax
+def test_a_summed_loss_gets_a_warning():
+    model = network()
+    model.compile("sgd", keras.losses.MeanSquaredError(reduction="sum"), jit_compile=False)
+    hvd.fit(model, *samples(8), verbose=0)
+    assert ("op=hvd.Sum" in warned()) == (hvd.size() > 1)
+
+
 def test_a_second_fit_after_unfreezing(device):
     def train(fit, batch_size):
         model = network()

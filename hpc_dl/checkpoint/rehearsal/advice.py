@@ -42,8 +42,8 @@ Likely cause: the script loads its best weights, but does not track them or thei
     checkpoint.track(best=best)  # before restore(); then assign to the dict's entries"""
 #: For a learning rate that differs.
 BATCH_INDEX = """\
-The index of enumerate(loader) starts at 0 after a resume, even within an epoch. Count from the
-position of an hvd.DataLoader instead:
+If that is the index of enumerate(loader), which starts
+at 0 after a resume, count from the position of an hvd.DataLoader instead:
     for index, batch in enumerate(loader, loader.sampler.step):"""
 #: For a script that fails only after a resume.
 AFTER_ERROR = """\
@@ -93,9 +93,9 @@ Call checkpoint.restore(), and continue the loop from the restored position with
     Loop.KERAS: Advice(
         data=f"""\
 {_TF_DATA}
-The thread workers of a PyDataset share the global generators, so pass use_multiprocessing=True, and
-call hvd.fit(), which seeds each batch. For model.fit() with workers, or a generator of the
-dataset's own, count the epochs in on_epoch_end(), and draw each batch's random numbers from:
+In a PyDataset, hvd.fit() seeds each batch, except with thread workers, so pass
+use_multiprocessing=True. For model.fit() with workers, or a generator of the dataset's own, count
+the epochs in on_epoch_end(), and draw each batch's random numbers from:
     rng = np.random.default_rng([seed, hvd.rank(), self.epoch, index])""",
         state="""\
 Keep whatever one step leaves for the next in the model's weights or a callback's attributes.

@@ -6,7 +6,15 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from hpc_dl.checkpoint.rehearsal.records import UNKNOWN, Evaluation, Loop, Record, Step, Variable
+from hpc_dl.checkpoint.rehearsal.records import (
+    UNKNOWN,
+    WEIGHTS,
+    Evaluation,
+    Loop,
+    Record,
+    Step,
+    Variable,
+)
 from hpc_dl.core.text import shortened
 
 DATASET = "All ranks have the same dataset"
@@ -16,7 +24,7 @@ VARIABLES = "No variable that outlives an epoch starts over at a resume"
 FINISHED = "A finished run stays finished"
 
 #: The kinds of the warnings of ordinary runs that belong to a check.
-WARNINGS = {"order": DATASET, "metrics": EVALUATION, "files": FILES, "unsaved": FINISHED}
+WARNINGS = {"metrics": EVALUATION, "files": FILES, "unsaved": FINISHED}
 
 _ONE_RANK = "it needs several ranks"
 _NOT_ENDED = "the script had not ended; give it a few short epochs, or raise --steps"
@@ -27,8 +35,9 @@ _KEEP_VARIABLES = {
     Loop.TRANSFORMERS: "Keep such values in a buffer, or in an ExportableState callback.",
 }
 _TRACK_VARIABLES = """\
-Keep the values that choose the best model, decide when to stop or go into a log in a tracked dict:
-    progress = {"best": 0.0}  # read and assign progress["best"]
+Keep the best score and weights, the counters of early stopping and the lists of a log in a tracked
+dict, including those that have not changed yet:
+    progress = {"best": 0.0}  # read and assign progress["best"]; for an object, use vars(stopper)
     checkpoint.track(progress=progress)  # before restore()"""
 _STAY_STOPPED = """\
 If it stops early, keep that in a tracked dict, and test it before each epoch:
@@ -77,7 +86,7 @@ def check_datasets(first: list[Record]) -> Check:
             digests[line, number][rank] = digest
     shared = {key: set(found.values()) for key, found in digests.items() if len(found) > 1}
     lines = sorted({line for (line, _), found in shared.items() if len(found - {""}) > 1})
-    findings = _warned(first, DATASET)
+    findings = []
     if lines:
         findings.append(
             _at(
@@ -92,6 +101,8 @@ def check_datasets(first: list[Record]) -> Check:
     obstacle = ""
     if unread:
         obstacle = f"the samples at {shortened(unread)} vary, or a worker process cannot read them"
+    elif any(kind == "order" for kind, _ in first[0].warnings):
+        obstacle = "their first batches differ, perhaps only in their augmentation"
     elif not shared and not any(step.data.is_divided for step in first[0].steps):
         obstacle = "no sampler or hvd.fit divides one"
     return Check(DATASET, findings, obstacle)
@@ -136,7 +147,8 @@ def check_evaluations(first: list[Record]) -> Check:
                 "hvd.allgather follows it. Create its loader with remainder='uneven', and combine "
                 "its results after the loop, on every rank:\n"
                 "    correct, total = hvd.allreduce(torch.tensor([correct, total]), op=hvd.Sum)\n"
-                "Or evaluate all the data on each rank, with torch's own DataLoader.",
+                "Or evaluate all the data on each rank, with torch's own DataLoader. Do that if "
+                "the samples of a batch belong together, because sharding separates them.",
             )
         )
     if in_keras:
@@ -206,10 +218,17 @@ def check_variables(first: Record, resumes: dict[int, Record]) -> Check:
     if not lost:
         obstacle = "no resume followed the end of an epoch; give the script a few short epochs"
         return Check(VARIABLES, obstacle="" if is_tested else obstacle)
-    lines = [f"{x.line}: `{x.name}` is {x.text} instead of {text}" for x, text in lost.values()]
+    lines = [_describe_loss(variable, expected) for variable, expected in lost.values()]
     remedy = _KEEP_VARIABLES.get(first.steps[-1].loop, _TRACK_VARIABLES)
     listing = "\n    ".join(["a resume resets these variables:", *lines])
     return Check(VARIABLES, [f"{listing}\n{remedy}"])
+
+
+def _describe_loss(variable: Variable, expected: str) -> str:
+    if variable.text.startswith(WEIGHTS):
+        return f"{variable.line}: `{variable.name}` has the initial weights again"
+    expected = "a model's weights" if expected.startswith(WEIGHTS) else expected
+    return f"{variable.line}: `{variable.name}` is {variable.text} instead of {expected}"
 
 
 def _epoch(step: Step) -> list[str]:
@@ -224,11 +243,18 @@ def _started_over(
         if key not in expected.variables or expected.variables[key].text == variable.text:
             continue
         texts = [x.variables[key].text if key in x.variables else None for x in stage]
-        is_initial = [text == variable.text for text in texts]
+        initial = variable.text
+        is_weights = initial.startswith(WEIGHTS)
+        if is_weights and initial not in texts:  # Unseeded weights differ in every start.
+            initial = texts[0] or initial
+        is_initial = [text == initial for text in texts]
         # The index and the sums of an epoch return to their first values by themselves. Within
         # one epoch, they are recognized by changing in every step.
+        # So is a batch that is a dict of tensors.
         never_returns = is_initial == sorted(is_initial, reverse=True)
-        if is_initial[0] and never_returns and not (is_one_epoch and not is_initial[1]):
+        is_of_step = (is_one_epoch or is_weights) and not is_initial[1]
+        has_changed = expected.variables[key].text != initial
+        if is_initial[0] and never_returns and has_changed and not is_of_step:
             yield key, (variable, expected.variables[key].text)
 
 

@@ -46,8 +46,9 @@ class _Loop:
 
     line: str
     is_sharded: bool
-    progress: object
-    """What training had done when it began."""
+    steps: int = 0
+    gradients: object = None
+    """The count of steps, and the state of the gradients, when it began."""
     digest: str = ""
     """The hash of Keras' arrays, which are sharded if it differs between ranks."""
     batches: int = 0
@@ -67,7 +68,7 @@ class Observer:
         self._is_finalizing = sys.is_finalizing
         self._steps = 0
         self.gradients: Callable[[], object] = tuple
-        """Returns a value that changes with every backward pass. The recorder sets it."""
+        """Identifies the gradients that exist. The recorder sets it."""
         self._loops = weakref.WeakKeyDictionary[object, _Loop]()
         self._running: list[_Loop] = []
         self._unsettled: list[_Loop] = []
@@ -109,13 +110,19 @@ class Observer:
 
     # --- datasets and evaluations ---------------------------------------------------------
 
-    def _progress(self) -> object:
-        return observed.steps, self._steps, self.gradients()
+    def _has_trained(self, loop: _Loop) -> bool:
+        """Return whether a step or a backward pass was taken. Clearing gradients is neither."""
+        if observed.steps + self._steps != loop.steps:
+            return True
+        gradients = self.gradients()
+        return bool(gradients) and gradients != loop.gradients
 
     def add_batch(self, iterator: Any, batch: object) -> None:
         """Note a batch from the iterator of a torch ``DataLoader``."""
         if (loop := self._loops.get(iterator)) is None:
-            loop = _Loop(script.current_line(), datasets.is_sharded(iterator), self._progress())
+            steps = observed.steps + self._steps
+            is_sharded = datasets.is_sharded(iterator)
+            loop = _Loop(script.current_line(), is_sharded, steps, self.gradients())
             self._loops[iterator] = loop
             self._running.append(loop)
             weakref.finalize(iterator, self._on_break, loop).atexit = False
@@ -145,12 +152,12 @@ class Observer:
     def _end(self, loop: _Loop, may_evaluate: bool) -> None:
         if loop in self._running:
             self._running.remove(loop)
-            if may_evaluate and loop.progress == self._progress():
+            if may_evaluate and not self._has_trained(loop):
                 self._unsettled.append(loop)
 
     def _on_evaluate(self, digest: str, is_combined: bool) -> None:
         """Note a call of Keras' ``evaluate``; ``digest`` is empty unless it has got arrays."""
-        loop = _Loop(script.current_line(), True, None, digest or UNKNOWN)
+        loop = _Loop(script.current_line(), True, digest=digest or UNKNOWN)
         if is_combined:
             self._settle(loop, is_combined)
         else:

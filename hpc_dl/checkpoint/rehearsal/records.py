@@ -20,6 +20,8 @@ _LARGEST_COPY = 1 << 20
 RESUMED_STAGES = 3
 #: The hash of data that cannot be compared between ranks.
 UNKNOWN = "unknown"
+#: The beginning of the text of a variable that holds a copy of a model's weights.
+WEIGHTS = "weights #"
 
 
 class Loop(StrEnum):
@@ -75,7 +77,7 @@ class Variable(NamedTuple):
 
     name: str
     text: str
-    """Its value if that is a number or None, the length of a list, and otherwise a constant."""
+    """A number or None, the length of a list, a hash of weights, or else a constant."""
     line: str
     """The place of its first assignment."""
 

@@ -6,18 +6,20 @@ import functools
 import os
 import sys
 import traceback
+from collections import OrderedDict
 from collections.abc import Iterator
 from types import CodeType, FrameType, SimpleNamespace
 from typing import Any
 
 import numpy as np
 
-from hpc_dl.checkpoint.rehearsal.records import Variable
+from hpc_dl.checkpoint.rehearsal.batches import digest_of
+from hpc_dl.checkpoint.rehearsal.records import WEIGHTS, Variable
 from hpc_dl.health.frames import is_library
 
 #: A larger dict or object holds data, not the state of the loop.
 _MOST_ENTRIES = 100
-#: The value of a variable that holds something other than a number or a list.
+#: The value of a variable that holds anything else.
 _OTHER = "set"
 
 
@@ -96,7 +98,10 @@ def _text(value: Any) -> str:
         return str(value)
     if kind is list:
         return f"a list of {len(value)}"
-    is_tensor = kind is getattr(sys.modules.get("torch"), "Tensor", None)
-    if is_tensor and value.ndim == 0 and not value.is_meta:
+    tensor = getattr(sys.modules.get("torch"), "Tensor", None)
+    if kind is tensor and value.ndim == 0 and not value.is_meta:
         return str(value.item())
+    if kind in (dict, OrderedDict) and value and all(type(x) is tensor for x in value.values()):
+        # This runs after every step, so it reads only two of a state dict's tensors.
+        return WEIGHTS + digest_of([next(iter(value.values())), next(reversed(value.values()))])
     return _OTHER

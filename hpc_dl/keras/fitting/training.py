@@ -30,13 +30,14 @@ from hpc_dl.keras.fitting.division import (
 from hpc_dl.keras.fitting.seeds import SeparateLayerSeeds, separate_global_generators
 from hpc_dl.keras.fitting.shares import Share, for_keras, generators_kept
 from hpc_dl.keras.keras2 import Callback
+from hpc_dl.keras.omissions import warn_of_summed_loss
 from hpc_dl.keras.optimizer import (
     DistributedOptimizer,
     distribute_outermost,
     distributions_of,
     is_distributed,
 )
-from hpc_dl.world import broadcast_object, current, global_process_set, rank
+from hpc_dl.world import broadcast_object, current, global_process_set, rank, size
 
 #: Keras' callbacks that only write files or progress.
 _WRITERS = ("ModelCheckpoint", "CSVLogger", "TensorBoard", "ProgbarLogger")
@@ -151,9 +152,9 @@ def fit(
         rehearsal.is_divided = not callable(data)
     validation = Divided(None)
     if held_out is not None:
-        size = validation_batch_size or batch_size
+        rows = validation_batch_size or batch_size
         validation = divide_validation(
-            held_out, replace(settings, batch_size=size, steps=validation_steps)
+            held_out, replace(settings, batch_size=rows, steps=validation_steps)
         )
 
     shares = [x.data for x in (training, validation) if isinstance(x.data, Share)]
@@ -236,6 +237,8 @@ def _distribute_optimizers(model: Any) -> None:
     optimizers = list(model_optimizers(model).values())
     if model.optimizer is not None and not distributions_of(model):
         optimizers.append(model.optimizer)
+        if size() > 1 and NAME != "jax":  # There, the loss is that of the global batch.
+            warn_of_summed_loss(model)
     for optimizer in optimizers:
         if not (is_distributed(optimizer) or is_distributed(inner_optimizer(optimizer))):
             DistributedOptimizer(optimizer)

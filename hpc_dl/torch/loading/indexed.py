@@ -190,8 +190,8 @@ class IndexedBatches:
                         f"the Subset's indices differ between ranks 0 and {rank}. If it is a "
                         "random split, the ranks would train on each other's validation data, so "
                         "give it one seed: random_split(data, lengths, "
-                        "torch.Generator().manual_seed(0)). If it is this rank's shard, pass the "
-                        "whole dataset instead, which hvd.DataLoader shards"
+                        "torch.Generator().manual_seed(0)), or np.random.seed(0) before a shuffle. "
+                        "If it is this rank's shard, pass the whole dataset instead"
                     )
                 if value != found[0].get(key):
                     raise OptionError(

@@ -76,6 +76,9 @@ def test_each_mistake_is_named_with_its_line(rehearse):
                 "data, held_out = (TensorDataset(inputs[x], labels[x]) for x in order.split(1024))"
             ),
             REDUCTION: "counts.tolist()",
+            "counts[1] += len(y)": "counts[1] += len(y); optimizer.zero_grad()",
+            "run_dir = ": "kept = {'w': torch.rand(2)}\nrun_dir = ",
+            "waited=0)": "waited=0); kept = {'w': model[2].bias.detach().clone()}",
             "            step += 1\n": "            step += 1; hvd.allreduce(loss.detach())\n",
             "if hvd.rank() == 0:  # 10.": "if True:  #",
             ", progress=progress": "",
@@ -90,6 +93,7 @@ def test_each_mistake_is_named_with_its_line(rehearse):
     for finding, place in zip(findings, [*places, "checkpoint.step()"], strict=True):
         assert line_of(script, place) in finding
     assert "best.pt" in findings[2]
+    assert "`kept` has the initial weights again" in findings[3]
     assert "`progress['best']` is 0.0 instead of 0." in findings[3]
 
 
