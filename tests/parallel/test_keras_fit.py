@@ -36,8 +36,6 @@ pytestmark = [
     # Keras' own variables on torch, with NumPy 2; and its process workers.
     pytest.mark.filterwarnings("ignore:__array__ implementation:DeprecationWarning"),
     pytest.mark.filterwarnings("ignore:.*fork"),
-    # A CSVLogger leaves its file open after an error.
-    pytest.mark.filterwarnings("ignore:unclosed file:ResourceWarning"),
 ]
 without_jax = pytest.mark.skipif(BACKEND == "jax", reason="JAX does not have this option")
 PACKAGES = ["keras", "tf_keras"]
@@ -384,7 +382,8 @@ def test_the_optimizers_of_a_custom_step_are_wrapped():
     [
         ("keras", "arrays"),
         ("keras", "augmented"),
-        ("keras", "workers"),
+        # Its crash leaves Keras' workers running, so it shares no session of CI with other tests.
+        pytest.param("keras", "workers", marks=pytest.mark.slow),
         pytest.param("keras", "windows", marks=pytest.mark.slow),
         pytest.param("tf_keras", "arrays", marks=pytest.mark.slow),
         ("tf_keras", "augmented"),
@@ -406,8 +405,8 @@ def test_a_resume_is_exact(package, kind, folder, caplog):
             options["validation_data"] = Batches.of(package)(x, y, 8, is_random=True)
         callbacks = [
             hvd.callbacks.CheckpointCallback(folder / name, every_steps=2),
-            package.callbacks.CSVLogger(folder / f"{name}.csv"),
-            Crash.of(package)(crash),
+            logger := package.callbacks.CSVLogger(folder / f"{name}.csv"),
+            Crash.of(package)(crash, logger),
         ]
         history = hvd.fit(model, epochs=4, verbose=0, callbacks=callbacks, **options)
         return history.history, model.get_weights(), np.random.rand()
@@ -516,8 +515,8 @@ def test_plain_fit_resumes_a_sequence_that_augments_and_shuffles(package, folder
         x, y = (array[hvd.rank() :: hvd.size()] for array in samples(12 * hvd.size()))
         callbacks = [
             hvd.callbacks.CheckpointCallback(folder / name, every_steps=4),
-            package.callbacks.CSVLogger(folder / f"{name}{hvd.rank()}.csv"),
-            Crash.of(package)(crash),
+            logger := package.callbacks.CSVLogger(folder / f"{name}{hvd.rank()}.csv"),
+            Crash.of(package)(crash, logger),
         ]
         data = Batches.of(package)(x, y, 4, is_random=True)
         weights = fit_by_hand(package, data, callbacks, epochs=5, shuffle=False)

@@ -104,8 +104,9 @@ class CrashError(Exception):
 class Crash(_OfKeras):
     """A callback that fails before a batch of an epoch, unless that pair is None."""
 
-    def __init__(self, when):
+    def __init__(self, when, logger):
         super().__init__()
+        self._logger = logger
         self._when = when
 
     @staticmethod
@@ -117,4 +118,6 @@ class Crash(_OfKeras):
 
     def on_train_batch_begin(self, batch, logs=None):
         if (self._epoch, batch) == self._when:
+            if file := getattr(self._logger, "csv_file", None):  # It would stay open.
+                file.close()
             raise CrashError

@@ -43,6 +43,7 @@ from hpc_dl.checkpoint.rehearsal import current_rehearsal
 from hpc_dl.comm import Op
 from hpc_dl.core.keras_api import inner_optimizer, is_keras2, keras_of, optimizer_variables
 from hpc_dl.core.omissions import warn_of_omission
+from hpc_dl.core.stopping.children import protect_children
 from hpc_dl.errors import CheckpointError, OptionError
 from hpc_dl.keras.backend import NAME, to_numpy
 from hpc_dl.keras.callbacks import identity
@@ -52,7 +53,7 @@ from hpc_dl.keras.callbacks.divergence import BatchLosses, result_without_traini
 from hpc_dl.keras.callbacks.metrics import model_metrics
 from hpc_dl.keras.callbacks.replay import DataPosition
 from hpc_dl.keras.callbacks.state import CallbackStates, States
-from hpc_dl.keras.fitting.shares import share_of
+from hpc_dl.keras.fitting.shares import share_of, worker_options
 from hpc_dl.keras.optimizer import OptimizerWrapper, is_distributed
 from hpc_dl.keras.patches import is_shuffled_by_rank, keep_common_order
 from hpc_dl.world import current, global_process_set, is_initialized, rank, size
@@ -133,6 +134,10 @@ class ResumableFit:
                     abandoned.wait()
             abandoned.close()
         _abandoned.clear()
+        if _has_process_workers(arguments):
+            # A fork of TensorFlow can deadlock before it runs any Python, and so ignore the SIGTERM
+            # of its pool once the checkpointer handles that signal. Protected workers get SIGKILL.
+            protect_children()
         self._checkpoint = Checkpointer(self._folder, **options)
         self._initial_states: States | None = None
         """The attributes of the callbacks before the first attempt, if there may be rollbacks."""
@@ -602,6 +607,13 @@ class ResumableFit:
             if saved["epochs"] == self._callbacks.params["epochs"]:
                 groups.append(identity.SCHEDULE)
         return identity.changed_setting(json.loads(saved["settings"]), self._settings, groups)
+
+
+def _has_process_workers(arguments: Mapping[str, Any]) -> bool:
+    """Return whether Keras reads the training or validation data of a fit in other processes."""
+    datasets = [arguments.get(name) for name in ("x", "validation_data")]
+    options = [arguments, *map(worker_options, datasets)]  # Keras 2 has the option in fit().
+    return any(x.get("use_multiprocessing") for x in options)
 
 
 def finish_calls(callback_list: Any) -> None:
