@@ -5,6 +5,7 @@ bucket, and ranks that Open MPI starts on different hosts communicate over TCP, 
 cluster. Requires root, and Linux's ``ip`` and ``tc``.
 """
 
+import itertools
 import math
 import os
 import shlex
@@ -23,6 +24,8 @@ PROGRAMS = ("ip", "tc", "unshare", "hostname", "mount")
 
 #: Burst size of the token bucket: a few packets of a gigabit link.
 BURST = "256kb"
+
+_NETWORKS = itertools.count()
 
 _CONGESTION = "/proc/sys/net/ipv4/tcp_congestion_control"
 
@@ -61,9 +64,10 @@ class Hosts:
         self.names = [f"h{number + 1}" for number in range(count)]
         self.rate, self._delay = rate, delay
         self._network: DelayedNetwork | None = None
-        # Names of network devices have at most 15 characters.
-        self._prefix = f"d{os.getpid() % 10**6}"
-        self._subnet = f"10.{80 + os.getpid() % 100}.{os.getpid() // 100 % 250}"
+        # Names of network devices have at most 15 characters. A process may have several networks.
+        network = next(_NETWORKS) % 250
+        self._prefix = f"d{os.getpid() % 10**6}n{network}"
+        self._subnet = f"10.{80 + os.getpid() % 100}.{(os.getpid() // 100 + 101 * network) % 250}"
         self._folder: tempfile.TemporaryDirectory[str] | None = None
 
     def __enter__(self) -> "Hosts":
