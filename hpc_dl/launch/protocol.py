@@ -128,6 +128,7 @@ def decode_exit_report(line: bytes) -> ExitReport:
             str(fields["summary"]),
             str(fields["traceback"]),
             bool(fields["resumable"]),
+            str(fields.get("remedy", "")),
         )
     except (ValueError, KeyError, TypeError):
         raise ValueError(f"not the exit report of a rank: {line[:80]!r}") from None

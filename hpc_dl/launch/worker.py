@@ -18,7 +18,6 @@ import sys
 import tempfile
 import traceback
 from collections.abc import Mapping, MutableMapping, Sequence
-from dataclasses import replace
 from pathlib import Path
 
 from hpc_dl.core.files import make_private_folder
@@ -152,12 +151,9 @@ def main(arguments: Sequence[str]) -> None:
 
             error = original_error(error)
         as_horovod.explain_import_error(error)
-        report = replace(describe_error(error), remedy=as_horovod.keras2_remedy(error))
-        if report.remedy and control is None:  # The traceback is then the last output.
-            error.add_note(report.remedy)
-            report = replace(
-                report, summary=f"{report.summary.rstrip('.')}. {report.remedy}", remedy=""
-            )
+        report = describe_error(error)
+        if recipe := sys.modules.get("hpc_dl.launch.rank.keras2_recipe"):
+            report = recipe.add_to(report, error, has_launcher=control is not None)
 
     if os.getpid() != process:  # The exit of a child that the script forked is not the rank's.
         shutdown.skip_mpi_finalize(report.code)

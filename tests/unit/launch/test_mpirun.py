@@ -269,7 +269,9 @@ def test_a_handshake_is_decoded_as_it_was(message: Handshake) -> None:
     assert decode_handshake(encode(message)) == message
 
 
-@pytest.mark.parametrize("message", [ExitReport(0), ExitReport(3, "ü: \n", "line\nline\n")])
+@pytest.mark.parametrize(
+    "message", [ExitReport(0), ExitReport(3, "ü: \n", "line\nline\n", remedy="try this")]
+)
 def test_an_exit_report_is_decoded_as_it_was(message: ExitReport) -> None:
     line = encode(message)
     assert line.count(b"\n") == 1

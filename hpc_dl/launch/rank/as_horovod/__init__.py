@@ -15,18 +15,17 @@ from types import ModuleType
 from typing import Any
 
 from hpc_dl.core.launcher_env import AS_HOROVOD, runs_as_horovod
-from hpc_dl.errors import HpcDlError
 
 _DIRECTORY = os.path.dirname(os.path.abspath(__file__))
 #: Horovod's packages that have a counterpart of the same name. ``hpc_dl.data`` is unrelated.
 _PACKAGES = ("common", "keras", "runner", "tensorflow", "torch")
-_WRONG_CALLS = (AttributeError, ImportError, NotImplementedError, TypeError, ValueError)
 
 
 def install() -> None:
     """Replace Horovod in this process and its children, if ``HPC_DL_AS_HOROVOD`` requests it."""
     if not runs_as_horovod():
         return
+    importlib.import_module("hpc_dl.launch.rank.keras2_recipe")  # After a failure, it is too late.
     HorovodFinder.register()
     sys.path.insert(1, _DIRECTORY)  # The first entry is the script's directory.
     inherited = os.environ.get("PYTHONPATH", "")
@@ -96,23 +95,4 @@ def _remedy(error: ImportError) -> str:
     return (
         "To run this script on hpc_dl instead of Horovod, pass --as-horovod to `hpc-dl launch` or "
         f"`hpc-dl submit`, or set {AS_HOROVOD}=1"
-    )
-
-
-def keras2_remedy(error: BaseException) -> str:
-    """Return the recipe for Keras 2 if a Horovod script on Keras 3 may have used removed API.
-
-    Removed API fails in too many ways to recognize, so this covers the errors of any wrong call.
-    """
-    is_wrong_call = isinstance(error, _WRONG_CALLS) and not isinstance(error, HpcDlError)
-    is_on_keras3 = "keras" in sys.modules and "tf_keras" not in sys.modules
-    if not (is_wrong_call and is_on_keras3 and HorovodFinder in sys.meta_path):
-        return ""
-    tensorflow = sys.modules.get("tensorflow")
-    if tensorflow is None or getattr(error, "obj", None) is tensorflow:  # That is TensorFlow 1.
-        return ""
-    version = ".".join(str(getattr(tensorflow, "__version__", "")).split(".")[:2])
-    return (
-        "If the script was written for Keras 2, run `pip install --no-deps "
-        f"'tf_keras=={version}.*'` and set TF_USE_LEGACY_KERAS=1"
     )
