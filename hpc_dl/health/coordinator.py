@@ -269,6 +269,10 @@ class Coordinator:
         nodes = sorted(self._answering(), key=lambda node: min(node.ranks, default=[math.inf]))
         self._broadcast(nodes[:1], {"say": text})
 
+    def _say_warnings(self) -> None:
+        while not self._warnings.empty():
+            self._say(self._warnings.get())
+
     def _last_step(self) -> float:
         """Return when any rank last counted a step, batch or collective; inf before training."""
         nodes = self._hosts.values()
@@ -336,8 +340,7 @@ class Coordinator:
         if interval > self._interval:
             self._interval = interval
             self._broadcast(self._nodes.values(), {"interval": interval})
-        while not self._warnings.empty():
-            self._say(self._warnings.get())
+        self._say_warnings()
         if not self._files.requests.empty():
             self._answer_requests()
         if self.ended is not None:
@@ -467,6 +470,7 @@ class Coordinator:
         hang = hang._replace(state="ended" if evict is None else "evicted")
         self._hang, self.ended = None, hang if evict is None else None
         self._files.save(hang, stacks).wait(_WRITE_TIMEOUT)
+        self._say_warnings()  # No rank will be left to print that the write has failed.
         if evict is None:
             send_verdict(self._environ, hang._asdict())
         action = "ending the job" if evict is None else "the job continues without the hung ranks"
