@@ -15,10 +15,11 @@ pytestmark = [pytest.mark.ranks(2), pytest.mark.ranks(2, device="sim", suite="sy
 
 @pytest.fixture(autouse=True)
 def _world():
+    hvd.shutdown()  # These checks look at all optimizers, joins and process sets of a world.
     hvd.init()
     omissions.reported.clear()
     yield
-    hvd.shutdown()  # These checks look at all optimizers, joins and process sets of a world.
+    hvd.shutdown()
 
 
 @pytest.fixture

@@ -87,7 +87,9 @@ def test_arrays_of_any_length_equal_one_process(package, count, global_batch, de
     assert not warned()
 
 
-@pytest.mark.parametrize("kind", ["dict", "tensor", "hdf5", "sparse", "frame"])
+@pytest.mark.parametrize(
+    "kind", ["dict", "tensor", "hdf5", "sparse", pytest.param("frame", marks=pytest.mark.slow)]
+)
 def test_other_arrays_with_sample_weights(kind, tmp_path):
     x, y = samples(23)
     weights = np.linspace(0.5, 2, len(x))

@@ -34,7 +34,9 @@ def _world():
 
 def warned():
     """Return the warnings of rank 0 since the last call, on every rank."""
-    text = hvd.broadcast_object("\n".join(omissions.reported))
+    # Several tests here give all ranks the same batches on purpose.
+    found = [text for text, kind in omissions.reported.items() if kind != "data"]
+    text = hvd.broadcast_object("\n".join(found))
     omissions.reported.clear()
     return text
 

@@ -67,7 +67,8 @@ def test_the_files_tell_the_same_story(framework: str, trained: Trained) -> None
     run = trained(framework)
     summary = run.summary
     # The runs share one launch, whose accounts go to the first of them.
-    assert sorted({path.name for path in run.folder.iterdir()} - {"goodput", "health"}) == [
+    accounts = {"goodput", "health", "saves.jsonl"}
+    assert sorted({path.name for path in run.folder.iterdir()} - accounts) == [
         "checkpoints",
         "curve.png",
         "metrics.jsonl",
