@@ -9,6 +9,7 @@ import torch
 import hpc_dl.torch as hvd
 from hpc_dl.comm import Op, sharded_buffers
 from hpc_dl.compress import policy_of
+from hpc_dl.core import signing
 from hpc_dl.core.arrays import Parameter
 from hpc_dl.sync.step_monitor import StepMonitor
 from hpc_dl.sync.zero import replicas
@@ -124,7 +125,9 @@ class Survivors(MirrorCommunicator):
 
 
 @pytest.mark.parametrize("size", SIZES)
-def test_resharding_takes_linear_time_and_gathers_no_table(size):
+def test_resharding_takes_linear_time_and_gathers_no_table(size, monkeypatch):
+    # Finding the key in the environment takes a number of lines that depends on its variables.
+    monkeypatch.setattr(signing, "job_key", lambda: bytes(signing.KEY_BYTES))
     comm = Survivors(0, size - 1)
     division = [[RowShard(rank, 2 * rank, 2 * rank + 2) for rank in range(size)]] * 20
     wanted = [replicas.RowRange(number, 1, 5) for number in range(20)]
