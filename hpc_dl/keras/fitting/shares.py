@@ -41,9 +41,7 @@ os.register_at_fork(after_in_child=_renew_lock)
 def seeded(*key: int) -> Iterator[None]:
     """Seed the global generators of Python, NumPy and torch on CPUs, and then restore them."""
     torch = sys.modules["torch"].default_generator if NAME == "torch" else None
-    with _lock:
-        python_state = random.getstate()
-        numpy_state = np.random.get_state(legacy=False)
+    with _lock, generators_kept():
         torch_state = None if torch is None else torch.get_state()
         random.seed(str(key))
         np.random.seed(random.getrandbits(32))
@@ -52,18 +50,13 @@ def seeded(*key: int) -> Iterator[None]:
         try:
             yield
         finally:
-            random.setstate(python_state)
-            np.random.set_state(numpy_state)
             if torch is not None:
                 torch.set_state(torch_state)
 
 
 @contextmanager
 def generators_kept() -> Iterator[None]:
-    """Restore the global generators of Python and NumPy afterwards.
-
-    A checkpoint may have caught them with a temporary seed, which differs between ranks.
-    """
+    """Restore the global generators of Python and NumPy afterwards."""
     python_state = random.getstate()
     numpy_state = np.random.get_state(legacy=False)
     try:
@@ -177,7 +170,7 @@ class RowShare(Share):
 
 
 class BatchShare(Share):
-    """One batch of each step, from a ``PyDataset`` that all ranks shuffle alike.
+    """One batch of each step, from a ``PyDataset`` that all ranks read in the same order.
 
     Args:
         has_threads: Whether several threads read batches. They share the global generators, which

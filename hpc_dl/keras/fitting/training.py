@@ -165,6 +165,7 @@ def fit(
     with ExitStack() as stack:
         stack.enter_context(separate_global_generators(model))
         if any(share.samples is None for share in shares):
+            # A checkpoint may have caught them with a temporary seed, which differs between ranks.
             stack.enter_context(generators_kept())
         history = model.fit(
             _for_keras(training.data, package),
