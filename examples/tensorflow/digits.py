@@ -35,7 +35,7 @@ x, x_validation, y, y_validation = train_test_split(x, y, train_size=1152)
 
 
 def batches(epoch):
-    """Return this rank's share of an epoch. All ranks shuffle alike, and get equally many."""
+    """Return this rank's equal share of an epoch. All ranks use the same permutation."""
     data = tf.data.Dataset.from_tensor_slices((x, y)).shuffle(len(x), seed=epoch)
     data = data.shard(hvd.size(), hvd.rank()).take(len(x) // hvd.size())
     return data.batch(32, drop_remainder=True)
