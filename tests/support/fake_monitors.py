@@ -106,9 +106,11 @@ class FakeJob:
         for descriptor in nodes:
             poll.register(descriptor, select.POLLIN)
         for _ in range(seconds):
+            # The coordinator dates a status by its arrival, so it must see the new time first.
+            self._now += jump
+            self._settle()
             for node in nodes.values():
                 node.tick()
-            self._now += jump
             while True:
                 self._settle()
                 if not (ready := poll.poll(0)):
