@@ -2,7 +2,7 @@
 
 import codecs
 from collections.abc import Iterable
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
 from typing import cast, get_args
 
@@ -142,6 +142,30 @@ class PackOptions:
                     "omit it, or select their columns"
                 )
 
+    def spelled_as(self, columns: Iterable[str]) -> "PackOptions":
+        """Return these options with the names of columns in the case that the source uses.
+
+        A name that matches no column, or several, stays as it is, for `unknown_column` to reject.
+        """
+        known = set(columns)
+        completion = self.completion_column
+
+        def spelled(name: str) -> str:
+            matches = _in_any_case(name, known)
+            return matches[0] if len(matches) == 1 else name
+
+        def with_type(text: str) -> str:
+            [name] = named_types([text])
+            return spelled(name) + text.removeprefix(name)
+
+        return replace(
+            self,
+            label=tuple(map(with_type, self.label)),
+            column=tuple(map(with_type, self.column)),
+            prompt_column=tuple(map(spelled, self.prompt_column)),
+            completion_column=None if completion is None else spelled(completion),
+        )
+
     @property
     def roles(self) -> dict[str, str]:
         """The values of ``--role``, by lowercase name."""
@@ -179,7 +203,16 @@ def named_types(given: Iterable[str]) -> dict[str, ColumnType | None]:
 def unknown_column(name: str, known: Iterable[str]) -> OptionError:
     """Return the error for a ``NAME`` or ``NAME:TYPE`` that is not a column."""
     known = list(known)
+    if len(matches := _in_any_case(name, known)) > 1:
+        return OptionError(
+            f"the column name {name!r} matches {' and '.join(map(repr, matches))}, which differ "
+            "only in case; pass one of them exactly"
+        )
     column, _, kind = name.rpartition(":")
-    if column in known:
+    if _in_any_case(column, known):
         return OptionError.unknown("type", kind, get_args(ColumnType))
     return OptionError.unknown("column", name, known)
+
+
+def _in_any_case(name: str, known: Iterable[str]) -> list[str]:
+    return sorted({each for each in known if each.lower() == name.lower()})

@@ -456,6 +456,13 @@ def table_source(
     references = (
         [] if options.prompt_column else find_references(table.found, probe, index, options)
     )
+    # Options may also use the names under which files are packed, such as image for image_path.
+    aliases = [each.name for r in references for each in r.columns(table.found).values()]
+    spelled = options.spelled_as([*table.found, *filter(None, aliases)])
+    if spelled != options and not options.prompt_column:
+        # A type such as NAME:image decides whether a column refers to files.
+        references = find_references(table.found, probe, index, spelled)
+    options = spelled
     named = named_types([*options.column, *options.label])
     split_column, chunk_splits = _split_column(table, options, workers or Workers())
     found = dict(table.found)

@@ -120,6 +120,7 @@ def find_schema(
     named = {
         name.lower(): name for name in types if name == name.lower() or name.lower() not in types
     }
+    options = options.spelled_as(types)
     chosen = named_types(options.column)
     for name in (*chosen, *options.prompt_column, *filter(None, [options.completion_column])):
         if name not in types:

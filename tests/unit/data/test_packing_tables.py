@@ -12,7 +12,7 @@ import pytest
 
 from hpc_dl.data.packing.readers.text import TextFragment, find_tokenizer, windows
 from hpc_dl.errors import DataError, MissingComponentError, OptionError
-from unit.data.packing_sources import array, json_lines, packed, picture, samples, write
+from unit.data.packing_sources import array, json_lines, packed, picture, samples, tar, write
 
 pytestmark = pytest.mark.system
 
@@ -218,3 +218,73 @@ def test_a_tokenizer_of_the_hub(
 def test_text_needs_a_tokenizer(tmp_path: Path, out: Path) -> None:
     with pytest.raises(OptionError, match="pass a tokenizer"):
         packed(write(tmp_path / "a.txt", "a"), out)
+
+
+def table_in(format: str, folder: Path, columns: dict[str, list]) -> Path:
+    path = folder / f"a.{format}"
+    rows = [dict(zip(columns, row, strict=True)) for row in zip(*columns.values(), strict=True)]
+    if format == "jsonl":
+        json_lines(path, rows)
+    elif format == "csv":
+        lines = [columns, *(row.values() for row in rows)]
+        write(path, "".join(",".join(map(str, line)) + "\n" for line in lines))
+    elif format == "npz":
+        np.savez(path, **columns)
+    elif format == "parquet":
+        table = pytest.importorskip("pyarrow").table(columns)
+        pytest.importorskip("pyarrow.parquet").write_table(table, path)
+    else:
+        arrow = pytest.importorskip("pyarrow")
+        table = arrow.table(columns)
+        with arrow.ipc.new_file(path, table.schema) as writer:
+            writer.write_table(table)
+    return path
+
+
+@pytest.mark.parametrize("format", ["csv", "jsonl", "parquet", "arrow", "npz"])
+def test_options_name_columns_in_any_case(format: str, tmp_path: Path, out: Path) -> None:
+    columns = {"KIND": ["b", "a"], "Price": [1, 2], "Size": [3, 4], "other": [5, 6]}
+    source = table_in(format, tmp_path, columns)
+    manifest = packed(source, out / "a", label=("kind",), column=("PRICE:float", "size"))
+    assert types(manifest) == {"KIND": "class*", "Price": "float", "Size": "integer"}
+    assert manifest.classes == ("a", "b")
+    packed(source, out / "b", label=("KIND",), column=("Price:float", "Size"))
+    assert samples(out / "a") == samples(out / "b")
+
+
+@pytest.mark.parametrize("format", ["csv", "jsonl", "parquet", "npz"])
+def test_columns_that_differ_only_in_case_need_the_exact_name(
+    format: str, tmp_path: Path, out: Path
+) -> None:
+    source = table_in(format, tmp_path, {"KIND": ["b", "a"], "Kind": ["c", "d"], "n": [1, 2]})
+    with pytest.raises(OptionError, match="'kind' matches 'KIND' and 'Kind'"):
+        packed(source, out / "a", label=("kind:class",))
+    assert packed(source, out / "b", label=("Kind",)).classes == ("c", "d")
+
+
+def test_an_unknown_type_is_named_in_any_case_of_the_column(tmp_path: Path, out: Path) -> None:
+    with pytest.raises(OptionError, match="unknown type 'klass'"):
+        packed(json_lines(tmp_path / "a.jsonl", ROWS), out, label=("LABEL:klass",))
+
+
+def test_options_name_members_of_tar_files_in_any_case(tmp_path: Path, out: Path) -> None:
+    source = tar(tmp_path / "a.tar", [("0.kind.cls", b"0"), ("0.txt", b"a"), ("0.json", b"1")])
+    manifest = packed(source, out, format="webdataset", label=("KIND",), column=("TXT",))
+    assert types(manifest) == {"kind": "class*", "text": "text"}
+
+
+def test_the_exact_name_of_a_column_of_files_wins(tmp_path: Path, out: Path) -> None:
+    write(tmp_path / "data/0.png", picture(0))
+    json_lines(tmp_path / "data/a.jsonl", [{"scan_path": "0.png", "SCAN": "left", "ID": "0"}])
+    source = tmp_path / "data/a.jsonl"
+    assert types(packed(source, out / "a", column=("scan:image",))) == {"scan": "image"}
+    assert list(types(packed(source, out / "b", column=("id:image",))).values()) == ["image"]
+
+
+def test_options_name_columns_of_text_in_any_case(tmp_path: Path, out: Path) -> None:
+    source = table_in("csv", tmp_path, {"Question": ["one", "two"], "ANSWER": ["1.50", "2.50"]})
+    shared = {"tokenizer": "bytes", "chat_template": "none", "length": 16}
+    packed(source, out / "a", prompt_column=("question",), completion_column="answer", **shared)
+    packed(source, out / "b", prompt_column=("Question",), completion_column="ANSWER", **shared)
+    assert samples(out / "a") == samples(out / "b")
+    assert packed(source, out / "c", tokenizer="bytes", length=2, column=("question",)).samples()

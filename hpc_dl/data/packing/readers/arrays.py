@@ -832,6 +832,12 @@ def read_arrays(files: Sequence[str], options: PackOptions) -> Table:
         MissingComponentError: The library for the format is not installed.
     """
     groups, whole = find_groups(files, options)
+    options = options.spelled_as(
+        name
+        for group in groups
+        for variable, stored in group.columns.items()
+        for name in ([variable] if whole else _column_names(variable, stored, group))
+    )
     columns, chunks, classes = _Columns(options, whole), [], class_folders([g.path for g in groups])
     if not whole and all(name.isdigit() for name in classes.values()):  # such as years
         classes = {}

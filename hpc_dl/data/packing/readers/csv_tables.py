@@ -739,8 +739,9 @@ def read_csv(files: Sequence[str], options: PackOptions) -> Table:
         with naming_memory_errors(path):
             surveyed.append(_survey(path, options))
     _refuse_unrelated(surveyed)
-    chosen = named_types([*options.column, *options.label])
     names = dict.fromkeys(name for file in surveyed for name in file.columns)
+    spelled = options.spelled_as(names)
+    chosen = named_types([*spelled.column, *spelled.label])
     having = {name: [file for file in surveyed if name in file.columns] for name in names}
     unused = names.keys() - chosen.keys() if options.column else set()
     is_corpus = options.tokenizer and not (options.legacy_tokens or options.label)

@@ -193,6 +193,8 @@ def _scan(task: tuple[Sequence[Chunk], PackOptions], report: Report) -> ColumnSc
     chunks, options = task
     chosen = named_types([*options.column, *options.label])
     classes = {*named_types(options.label), *(n for n, kind in chosen.items() if kind == "class")}
+    # The options may name a column in another case, and the columns are not known yet.
+    lowercase = {*map(str.lower, classes), *LABEL_NAMES}
     scan, done = ColumnScan(), 0
     for chunk in chunks:
         scan.lines.append(0)
@@ -207,7 +209,7 @@ def _scan(task: tuple[Sequence[Chunk], PackOptions], report: Report) -> ColumnSc
                 kinds = scan.kinds.setdefault(name, set())
                 if (kind := _kind(value)) is not None:
                     kinds.add(kind)
-                if name in classes or name.lower() in LABEL_NAMES:
+                if name.lower() in lowercase:
                     seen = scan.values.setdefault(name, set())
                     if len(seen) <= MOST_CLASSES:
                         seen.add(str(value) if isinstance(value, list | dict) else value)
@@ -257,6 +259,7 @@ def read_json(files: Sequence[str], options: PackOptions, workers: Workers) -> T
     if not whole.kinds:
         reason = whole.broken or f"{files[0]} has no samples"
         raise DataError(f"{reason}; JSON Lines has an object {{...}} on each line")
+    options = options.spelled_as(whole.kinds)
     chosen = named_types([*options.column, *options.label])
     found = {
         name: _TYPES.get(frozenset(kinds), Found("json")) for name, kinds in whole.kinds.items()

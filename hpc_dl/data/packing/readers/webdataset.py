@@ -326,6 +326,8 @@ def open_tars(source: Path, options: PackOptions, listed: Sequence[str] | None =
     seen = [suffix for suffix in dict.fromkeys(s for members in first for s in members) if suffix]
     seen = [suffix for suffix in seen if suffix != EMPTY or not packed]
     names = {*seen, *(suffixes(suffix).name for suffix in seen)}
+    options = options.spelled_as(names)
+    suffixes = replace(suffixes, options=options, _found={})
     for name in named_types([*options.label, *options.column]):
         if name not in names:
             raise unknown_column(name, names)
