@@ -7,7 +7,8 @@
 #                    make demo PIP_ARGS='--extra-index-url <index of CPU wheels>'
 #   PYTEST_ARGS  more arguments for pytest, for example '-k adam -x'
 #   AREA         the part of test-all to run, for example unit/data, checkpoint, keras or slurm
-#   NAME         the benchmark that `make bench` runs, or the parser of `make fuzz`
+#   NAME         the benchmark that `make bench` runs, the parser of `make fuzz`, or the part of
+#                `make docs-outputs`: doctor, rehearse or job
 #   GPU_PYTHON   the Python of test-gpu and gpu-horovod, where .venv has no GPU build of torch
 #
 # All paths are relative and programs run as `python -m`, so that the path of this directory may
@@ -41,7 +42,8 @@ ifndef IN_PARALLEL
 endif
 .DELETE_ON_ERROR:
 .PHONY: help demo doctor venv horovod mock-gpus mock-horovod gpu-horovod components ecosystem test \
-        mock-tensorflow mock-tensorflow-horovod test-system test-all test-gpu lint docs bench fuzz clean distclean
+        mock-tensorflow mock-tensorflow-horovod test-system test-all test-gpu lint docs docs-outputs \
+        bench fuzz clean distclean
 
 help:
 	@echo 'make demo            install, and train on two ranks'
@@ -52,6 +54,7 @@ help:
 	@echo 'make test-gpu        the device tests on real GPUs, and step times beside DDP'
 	@echo 'make lint            ruff and mypy'
 	@echo 'make docs            run the doctests, and build the manual in build/site'
+	@echo 'make docs-outputs    regenerate the outputs that the manual shows; needs root and Slurm'
 	@echo 'make bench NAME=...  run a benchmark; without NAME, list them'
 	@echo 'make fuzz            fuzz each parser for ten CPU minutes, or only NAME=...'
 	@echo 'make venv            install all Python packages into .venv'
@@ -232,6 +235,9 @@ lint: .venv/stamp-all
 docs: .venv/stamp-all
 	$(PYTHON) -m pytest --doctest-modules hpc_dl
 	NO_MKDOCS_2_WARNING=1 $(PYTHON) -m mkdocs build --strict
+
+docs-outputs: .venv/stamp-all
+	$(PYTHON) tools/outputs/run.py $(or $(NAME),doctor rehearse job)
 
 fuzz: .venv/stamp-all
 	$(PIP) atheris==3.0.0
