@@ -16,30 +16,30 @@ nav:
       - install.md
       - quickstart.md
       - how-it-works.md
-  - Adapt a script:
+  - Adapt the script:
       - torch.md
       - keras.md
       - horovod.md
       - bring-your-script.md
-      - porting.md
-  - Run:
-      - mpirun.md
-      - sbatch.md
-      - launch.md
-      - submit.md
-      - running-on-horovod.md
-  - Survive faults:
-      - checkpoints.md
-      - recovery.md
-      - elastic.md
-  - Compress:
-      - slow-networks.md
-      - plugins.md
-  - Further topics:
       - data.md
+      - checkpoints.md
+  - Rehearse it:
+      - launch.md
+      - porting.md
+  - Run the job:
+      - sbatch.md
+      - submit.md
+      - mpirun.md
+  - Watch the job:
+      - monitoring.md
+      - recovery.md
+  - Further topics:
       - large-models.md
       - compile.md
-      - monitoring.md
+      - slow-networks.md
+      - plugins.md
+      - elastic.md
+      - running-on-horovod.md
   - Example programs:
       - repository/examples/README.md
       - repository/jobs/README.md
@@ -72,6 +72,7 @@ nav:
       - reference/limits.md
       - reference/launchers.md
       - reference/slurm.md
+      - repository/slurm/README.md
       - reference/snapshot.md
       - reference/resuming.md
       - reference/data-loader.md
@@ -82,10 +83,12 @@ nav:
       - reference/strategies.md
   - Benchmarks:
       - benchmarks.md
+      - repository/benchmarks/README.md
   - Contributing:
       - repository/CONTRIBUTING.md
       - architecture.md
       - contributing/internals.md
+      - repository/hpc_dl/README.md
       - contributing/launching.md
       - contributing/process.md
       - contributing/detection.md

@@ -19,7 +19,7 @@ ROOT = Path(__file__).parents[2]
 
 
 def scripts(page):
-    return re.findall(r"```python\n(.*?)```", (ROOT / page).read_text(), re.DOTALL)
+    return re.findall(r"(?s)<!-- run on [^>]*>\n```python\n(.*?)```", (ROOT / page).read_text())
 
 
 def contexts(report):

@@ -163,7 +163,7 @@ def build_model():
     return keras.Sequential([keras.Input((4, 4, 1)), *layers])
 """
 _GUIDE = (Path(__file__).parents[2] / "docs/keras.md").read_text().partition("## tf.data")[2]
-_PIPELINE, _FIT, _LOOP = re.findall(r"```text\n(.*?)```", _GUIDE, re.DOTALL)[:3]
+_PIPELINE, _FIT, _LOOP = re.findall(r"```python\n(.*?)```", _GUIDE, re.DOTALL)[:3]
 #: The recipe of the manual, in ``fit`` and in a custom loop.
 TF_DATA_FIT = _IMAGES + _PIPELINE + _FIT
 TF_DATA_LOOP = _IMAGES + _PIPELINE + _LOOP

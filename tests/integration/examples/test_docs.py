@@ -96,6 +96,8 @@ class Example(NamedTuple):
 
 
 MARK = r"<!-- run on (\d+) ranks?(?:, saved as (\S+))? -->\n```python\n"
+#: Precedes Python that is not a whole program, and is therefore compiled but not run.
+FRAGMENT = "<!-- fragment -->\n```python\n"
 
 
 def name_of(page: Path) -> str:
@@ -170,8 +172,19 @@ def test_every_exception_is_still_in_use():
 def test_every_python_example_is_marked():
     for page in PAGES:
         text = page.read_text()
-        marked = len(re.findall(MARK, text))
-        assert text.count("```python\n") == marked, f"{page.name} has an example that is not run"
+        marked = len(re.findall(MARK, text)) + text.count(FRAGMENT)
+        assert text.count("```python\n") == marked, f"{page.name} has an example without a mark"
+
+
+def test_every_fragment_compiles():
+    fragments = [
+        (name_of(page), text)
+        for page in PAGES
+        for text in re.findall(FRAGMENT + r"(.*?)```", page.read_text(), re.DOTALL)
+    ]
+    assert fragments
+    for page, text in fragments:
+        compile(text, f"a fragment of {page}", "exec")
 
 
 class Run(NamedTuple):

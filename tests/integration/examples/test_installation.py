@@ -85,7 +85,8 @@ def test_the_readme_runs_after_an_installation(kind: str, has_py_spy: bool, tmp_
 
     path = f"{programs}:{os.defpath}"
     launch = [programs / "hpc-dl", "launch", "-n", "2", "--timeout", "240"]
-    scripts = re.findall(r"```python\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)
+    readme = (ROOT / "README.md").read_text()
+    scripts = re.findall(r"<!-- run on [^>]*>\n```python\n(.*?)```", readme, re.DOTALL)
     for script in scripts:
         (tmp_path / "train.py").write_text(script + WHERE)
         output = run(tmp_path, *launch, "train.py", PATH=path)

@@ -188,7 +188,8 @@ def output_of(
 def test_the_history_has_the_release(release: str) -> None:
     if not (tree := read_release(release)):
         missing(f"this checkout lacks the commit {release}; run `git fetch --unshallow`")
-    blocks = sum(text.count("```python\n") for name, text in tree.items() if name.endswith(".md"))
+    pages = "".join(text for name, text in tree.items() if name.endswith(".md"))
+    blocks = pages.count("```python\n") - pages.count("<!-- fragment -->\n```python\n")
     assert len(list(scripts_of_manual(release, tree))) == blocks > 0
     assert list(examples(release, tree))
 
