@@ -75,6 +75,8 @@ nav:
       - repository/slurm/README.md
       - reference/snapshot.md
       - reference/resuming.md
+      - contributing/detection.md
+      - reference/monitoring.md
       - reference/data-loader.md
       - reference/keras-fit.md
       - reference/data-sources.md
@@ -91,7 +93,6 @@ nav:
       - repository/hpc_dl/README.md
       - contributing/launching.md
       - contributing/process.md
-      - contributing/detection.md
       - contributing/formats.md
       - repository/CHANGELOG.md
 
