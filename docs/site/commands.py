@@ -1,6 +1,7 @@
-"""MkDocs hook that generates the command-line reference from the help texts of ``hpc-dl``."""
+"""MkDocs hook that generates the reference of ``hpc-dl``, and lays out commands and outputs."""
 
 import inspect
+import re
 from collections.abc import Iterator
 from typing import Any
 
@@ -9,6 +10,10 @@ import click
 from hpc_dl.cli import main
 
 MARKER = "<!-- generated: commands -->"
+_INLINE_CODE = re.compile(r"(?s)<pre\b.*?</pre>|<code>(?P<text>[^<]*)</code>")
+#: A word with a hyphen, if it is short enough for a line on a phone.
+_HYPHENATED = re.compile(r"(?<!\S)(?=\S*-)\S{2,30}(?!\S)")
+_OUTPUT = re.compile(r'(<!-- output: \S+ -->\s*<div class="highlight)')
 
 
 def on_page_markdown(markdown: str, **_: Any) -> str:
@@ -17,6 +22,18 @@ def on_page_markdown(markdown: str, **_: Any) -> str:
         return markdown
     root = click.Context(main, info_name="hpc-dl")
     return markdown.replace(MARKER, "\n\n".join(_subcommands(root, level=2)))
+
+
+def on_page_content(html: str, **_: Any) -> str:
+    """Mark for style.css the words that must not break at a hyphen, and the captured outputs."""
+
+    def protect(code: re.Match[str]) -> str:
+        if code["text"] is None:
+            return code[0]
+        text = _HYPHENATED.sub(r'<span class="word">\g<0></span>', code["text"])
+        return f"<code>{text}</code>"
+
+    return _OUTPUT.sub(r"\1 output", _INLINE_CODE.sub(protect, html))
 
 
 def _subcommands(parent: click.Context, level: int) -> Iterator[str]:

@@ -2,12 +2,15 @@
 
 import ast
 import re
+import textwrap
 from typing import Any
 
 import griffe
 
 #: A doctest: from the first prompt to the next blank line.
 _DOCTEST = re.compile(r"^>>> .*(?:\n.+)*", re.MULTILINE)
+#: A literal block: the indented lines after a double colon.
+_LITERAL = re.compile(r"::\n\n((?: {4}.*\n*)+)")
 #: Exports that a module's ``__getattr__`` imports on first use, and where they are defined.
 _LAZY = {
     "hpc_dl.run": "hpc_dl.launch.function.run",
@@ -22,7 +25,7 @@ class Reference(griffe.Extension):
     def on_instance(self, *, obj: griffe.Object, **_: Any) -> None:
         if obj.docstring is not None:
             text = _DOCTEST.sub(r"```pycon\n\g<0>\n```", obj.docstring.value)
-            obj.docstring.value = text.replace("::\n", ":\n")
+            obj.docstring.value = _LITERAL.sub(_fence, text).replace("::\n", ":\n")
 
     def on_module_members(self, *, node: Any, mod: griffe.Module, **_: Any) -> None:
         for path, target in _LAZY.items():
@@ -62,6 +65,17 @@ class Reference(griffe.Extension):
                 mod.set_member(name, _without(mod[str(target)], name, bound))
             elif member is not None:
                 _show(member)
+
+
+def _fence(literal: re.Match[str]) -> str:
+    """Return a literal block as a fenced one, which is highlighted if it is Python."""
+    code = textwrap.dedent(literal[1]).strip("\n")
+    language = "python"
+    try:
+        ast.parse(code)
+    except SyntaxError:
+        language = "text"
+    return f":\n\n```{language}\n{code}\n```\n\n"
 
 
 def _expand_forwarded_arguments(cls: griffe.Class) -> None:
