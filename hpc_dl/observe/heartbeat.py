@@ -11,6 +11,7 @@ import socket
 import time
 from collections import deque
 from collections.abc import Callable, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -19,6 +20,7 @@ from hpc_dl.core.step_clock import REPORT
 from hpc_dl.core.step_clock import clock as step_clock
 from hpc_dl.observe.metrics import to_json
 from hpc_dl.observe.step_times import record_into
+from hpc_dl.observe.write_queue import write_queue
 
 #: The heartbeat interval in seconds, and the world size above which it grows proportionally.
 INTERVAL, RANKS_PER_SECOND = 1.0, 16
@@ -100,8 +102,16 @@ class HeartbeatWriter:
         self._path, self._rank, self._size = self._folder / _file_name(rank), rank, size
         record_into(self._folder, size)
         step_clock.run_folder = self._folder
+        if rank == 0:
+            self._run(partial(self._remove_beyond, size))
+
+    def _run(self, write: Callable[[], None], key: Path | None = None) -> None:
+        """Make a write at once; see `QueuedHeartbeatWriter`."""
+        write()
+
+    def _remove_beyond(self, size: int) -> None:
         with contextlib.suppress(OSError):
-            for path in self._folder.glob(_file_name("*")) if rank == 0 else ():
+            for path in self._folder.glob(_file_name("*")):
                 if _rank_of(path) >= size:
                     path.unlink(missing_ok=True)
 
@@ -119,8 +129,7 @@ class HeartbeatWriter:
             step_clock.on_step(REPORT, self._steps - before)
         self._images += images
         now = time.monotonic()
-        # Rank 0 may not have created the directory yet. `Path.is_dir` raises on file system errors.
-        if now < self._next or not os.path.isdir(self._folder):
+        if now < self._next:
             return
         interval = heartbeat_interval(self._size)
         if not self._next and self._size > RANKS_PER_SECOND:
@@ -142,12 +151,30 @@ class HeartbeatWriter:
             self._counted,
         )
         self._previous = self._images, now, waited or 0.0
-        _write(self._path, to_json(beat._asdict()))
+        self._run(partial(self._write_beat, self._path, to_json(beat._asdict())), self._path)
+
+    def _write_beat(self, path: Path, beat: Mapping[str, Any]) -> None:
+        if os.path.isdir(self._folder):  # `Path.is_dir` raises on file system errors.
+            _write(path, beat)
+        else:  # Rank 0 may not have created it yet, so try again after the next step.
+            self._next = 0.0
 
     def close(self) -> None:
         """Remove this rank's heartbeat file."""
         with contextlib.suppress(OSError):
             self._path.unlink()
+
+
+class QueuedHeartbeatWriter(HeartbeatWriter):
+    """A `HeartbeatWriter` that waits for the file system only in `close`."""
+
+    def _run(self, write: Callable[[], None], key: Path | None = None) -> None:
+        write_queue.submit(write, key)
+
+    def close(self) -> None:
+        """Remove this rank's heartbeat file, once no pending write can bring it back."""
+        write_queue.flush()
+        super().close()
 
 
 def read_heartbeats(folder: Path) -> list[Heartbeat]:
@@ -261,7 +288,7 @@ class _Mark(NamedTuple):
 
 
 class RunPositionWriter:
-    """Writes a run's `RunPosition` every few seconds."""
+    """Writes a run's `RunPosition` every few seconds, in the background."""
 
     def __init__(
         self,
@@ -306,13 +333,14 @@ class RunPositionWriter:
         waited = details().get("wait_seconds")
         self._marks.append(_Mark(self._clock(), done, self._samples, waited))
         position = RunPosition(done, all_steps, rate, now, *self._recent(), self._counted)
-        _write(self._path, position._asdict())
+        write_queue.submit(partial(_write, self._path, position._asdict()), self._path)
 
     def finish(self, epoch: int, step: int) -> None:
         """Write the last position, also of a run that ends early."""
         if self._marks and self._marks[-1].steps != epoch * self._steps + step:
             self._next = 0.0
             self.step(epoch, step)
+        write_queue.flush()
 
     def _recent(self) -> tuple[float | None, float | None, float | None]:
         """Return the steps/s, batch size and waiting fraction over the second half of the run."""

@@ -19,6 +19,7 @@ from hpc_dl.core.files import replace_file
 from hpc_dl.core.retries import retry, without_waiting
 from hpc_dl.core.text import plural
 from hpc_dl.errors import DataError, OptionError
+from hpc_dl.observe.write_queue import write_queue
 
 log = logging.getLogger("hpc_dl")
 
@@ -177,6 +178,7 @@ def read_metrics(path: str | os.PathLike[str]) -> list[dict[str, Any]]:
     Raises:
         DataError: The file cannot be read.
     """
+    write_queue.flush()  # A script may read what it has just reported.
     records, damage = read_intact(Path(path))
     if damage:
         log.warning("%s", damage)

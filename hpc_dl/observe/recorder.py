@@ -17,6 +17,7 @@ from hpc_dl.errors import DataError
 from hpc_dl.observe.metrics import MetricsWriter, read_metrics, to_json, write_summary
 from hpc_dl.observe.run_directory import METRICS, SUMMARY
 from hpc_dl.observe.trackers import Trackers
+from hpc_dl.observe.write_queue import write_queue
 
 log = logging.getLogger("hpc_dl")
 
@@ -48,6 +49,7 @@ class RunRecorder:
 
     def rewind(self, records: Sequence[Record], unchanged: int) -> None:
         """Make ``records`` the contents of the metrics file; see `MetricsWriter.rewind`."""
+        write_queue.flush()
         self._change(lambda file: file.rewind(records, unchanged), "it may repeat or lack records")
 
     def _change(self, change: Callable[[MetricsWriter], None], effect: str) -> None:
@@ -69,13 +71,15 @@ class RunRecorder:
         """Write a record to the metrics file and the trackers. Disk errors are only logged.
 
         Args:
-            record: The metrics, with their epoch or step.
+            record: The metrics, with their epoch or step. Without ``after``, the record is queued,
+                and must not change any more.
             after: All earlier records, if the caller keeps them. Those that an error has lost are
                 then written again, and lines beyond them are dropped.
             step: The step for the trackers, if it differs from the record's.
         """
         if after is None:
-            self._change(lambda file: file.write(record), "records are lost until it can")
+            effect = "records are lost until it can"
+            write_queue.submit(lambda: self._change(lambda file: file.write(record), effect))
         else:
             self._change(lambda file: file.write_after(after, record), "the next epoch tries again")
         self.trackers.write(to_json(record if step is None else {**record, "step": step}))
@@ -95,6 +99,7 @@ class RunRecorder:
 
     def close_metrics(self) -> None:
         """Sync and close the metrics file. Disk errors are only logged."""
+        write_queue.flush()
         metrics, self._metrics = self._metrics, None
         if metrics is not None:
             try:

@@ -12,7 +12,7 @@ from typing import Any
 from hpc_dl.core.retries import is_transient, retry, without_waiting
 from hpc_dl.errors import DataError, OptionError
 from hpc_dl.observe.divergence import NON_FINITE, describe_divergence, mark_non_finite, non_finite
-from hpc_dl.observe.heartbeat import HeartbeatWriter, RunPositionWriter
+from hpc_dl.observe.heartbeat import QueuedHeartbeatWriter, RunPositionWriter
 from hpc_dl.observe.metrics import (
     steps_over_epochs,
     to_json,
@@ -22,6 +22,7 @@ from hpc_dl.observe.progress import StepProgress, make_console
 from hpc_dl.observe.provenance import record_start, versions
 from hpc_dl.observe.recorder import Record, RunRecorder, make_summary
 from hpc_dl.observe.run_directory import SUMMARY, make_run_folder
+from hpc_dl.observe.write_queue import write_queue
 
 log = logging.getLogger("hpc_dl")
 #: The first `ALL_RECORDED` reports of a set of metrics are all recorded; later ones at most once
@@ -35,7 +36,8 @@ RENAMED = "reported_"
 class Reporter:
     """Receives one rank's reports. Rank 0 records them, and every rank writes heartbeats.
 
-    No method waits for another rank.
+    No method waits for another rank. Only the first report waits for the file system, and one that
+    goes back to an earlier step, because these read the earlier records.
     """
 
     def __init__(self, folder: Path | None, rank: int, size: int, begin: float | None = None):
@@ -54,7 +56,7 @@ class Reporter:
         self._has_reported = False
         self.recorder: ReportRecorder | None = None
         """The recorder, on rank 0 only."""
-        self._heartbeat: HeartbeatWriter | None = None
+        self._heartbeat: QueuedHeartbeatWriter | None = None
         self._rank = self._size = -1
         self._is_start = rank == 0
         """False if this rank can only become rank 0 by replacing a failed one."""
@@ -86,7 +88,7 @@ class Reporter:
         if self._heartbeat is not None:
             self._heartbeat.follow_ranks(rank, size)
         elif self._folder is not None:
-            self._heartbeat = HeartbeatWriter(self._folder, rank, size, counted="steps")
+            self._heartbeat = QueuedHeartbeatWriter(self._folder, rank, size, counted="steps")
 
     def report(
         self,
@@ -109,6 +111,7 @@ class Reporter:
             OptionError: A value is not a number, or the directory holds a completed run.
         """
         done = self._step + 1 if step is None else _count("step", step)
+        is_first = not self._has_reported
         # The first report has no speed. If the step count drops, as in a new epoch, count one step.
         steps = (done - self._step if done >= self._step else 1) if self._has_reported else 0
         self._step, self._has_reported = done, True
@@ -124,6 +127,8 @@ class Reporter:
                 None if epoch is None else _count("epoch", epoch),
                 show,
             )
+        if is_first:
+            write_queue.flush()
 
     def close(self, complete: bool) -> None:
         """Stop reporting, and write the summary if the run is complete."""
@@ -294,6 +299,7 @@ class ReportRecorder:
         self._epoch_begin = step
         if self._is_start:
             record_start(self.folder, self.ranks)
+        self.trackers.start()  # The first record may come many steps later.
         return step
 
     def _go_back(self, names: Sequence[str], step: int, epoch: int | None) -> None:

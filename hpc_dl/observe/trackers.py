@@ -201,7 +201,7 @@ class Trackers:
     """The enabled trackers of a run. Only `close` waits for them, and no method raises."""
 
     def __init__(self, folder: Path, names: str | None = None):
-        """Select the trackers. Each is started at the first record.
+        """Select the trackers. They are started by `start` or the first record.
 
         Args:
             folder: The run directory.
@@ -222,14 +222,25 @@ class Trackers:
             if name not in _POSITION and is_number(value)
         }
         entry = TrackerEntry(record.get("step", record.get("epoch", 0)), time.time(), values)
+        self.start()
         for name in self.names:
             try:
-                if name not in self._processes:
-                    self._processes[name] = TrackerProcess(name, _PROGRAMS[name].make, self._folder)
                 self._processes[name].send(entry)
             except OSError as error:
-                log.warning("the tracker %s failed and is disabled: %s", name, error)
-                self.names = tuple(other for other in self.names if other != name)
+                self._disable(name, error)
+
+    def start(self) -> None:
+        """Start the processes that are not running yet, which waits for the file system."""
+        for name in self.names:
+            if name not in self._processes:
+                try:
+                    self._processes[name] = TrackerProcess(name, _PROGRAMS[name].make, self._folder)
+                except OSError as error:
+                    self._disable(name, error)
+
+    def _disable(self, name: str, error: OSError) -> None:
+        log.warning("the tracker %s failed and is disabled: %s", name, error)
+        self.names = tuple(other for other in self.names if other != name)
 
     def close(self, complete: bool = True) -> None:
         """Wait up to ``HPC_DL_SHUTDOWN_TIMEOUT`` for the trackers to write their last records.

@@ -8,6 +8,7 @@ may be a straggler. It gathers every rank's times only for a line of ``step-time
 """
 
 import functools
+import importlib
 import logging
 import math
 import os
@@ -26,7 +27,7 @@ from hpc_dl.comm.protocol import FEW_RANKS
 from hpc_dl.comm.small_collectives import prefers_allgather
 from hpc_dl.comm.streams import is_resident, seconds_of
 from hpc_dl.core.averages import median
-from hpc_dl.core.launcher_env import EXCLUDE_SLOW, RUN_DIR, node_name
+from hpc_dl.core.launcher_env import EXCLUDE_SLOW, node_name
 from hpc_dl.core.network import neighbour_pairs
 from hpc_dl.core.step_clock import StepTimes, clock
 from hpc_dl.errors import OptionError
@@ -315,7 +316,8 @@ class StepMonitor:
         self.probes_links = True
         self._group, self._count = group, group.counter("step times")
         self._interval = _number(SECONDS, DEFAULT_SECONDS)
-        _number(EXCLUDE_SLOW, 0.0)  # Reject an invalid value now, not when a rank is slow.
+        if _number(EXCLUDE_SLOW, 0.0):  # Validate and import now, not when a rank is slow.
+            importlib.import_module("hpc_dl.observe.exclusion")
         # Ranks that are threads share a clock.
         watches = self._interval > 0 and group.comm.name != "threads"
         self._due: float = FIRST_STEPS if watches else float("inf")
@@ -483,35 +485,25 @@ class StepMonitor:
         """Append a line to ``step-times.jsonl``, unless the last one is recent."""
         folder, now = self._folder(len(ranks)), time.time()
         if folder is not None and (changed or now >= self._next_line):
+            # The heartbeat writer, which has set the folder, has already loaded this module.
+            from hpc_dl.observe.write_queue import write_queue
+
             self._next_line = now + len(ranks) / RANKS_PER_SECOND
             hosts = self._hosts if changed else ()
             line = record.Line(now, step, steps, tuple(ranks), self._watch.slow, hosts)
-            record.append(folder, line)
+            write_queue.submit(functools.partial(record.append, folder, line))
 
 
 def report_slow_rank(slow: SlowRank | None) -> None:
     """Log that a straggler has appeared or recovered, and exclude its node if so configured."""
     if slow is None:
         log.warning("there is no straggler anymore")
-        return
-    limit = _number(EXCLUDE_SLOW, 0.0)
-    excluded = 0 < limit <= slow.factor and _exclude(slow.host)
-    later = "; the next start of the job leaves this node out" if excluded else ""
-    log.warning("%s%s", slow.describe(), later)
+    elif 0 < _number(EXCLUDE_SLOW, 0.0) <= slow.factor:
+        from hpc_dl.observe.exclusion import report_and_exclude
 
-
-def _exclude(node: str) -> bool:
-    """Exclude a node from the next start of a Slurm job, and return whether that was possible.
-
-    The node is not listed as failed, because an elastic job would drop a failed node immediately.
-    """
-    folder = os.environ.get(RUN_DIR)
-    with suppress(OSError):
-        if folder and (path := Path(folder, "slurm")).is_dir():
-            with (path / "slow").open("a") as file:
-                file.write(f"{node}\n")
-            return True
-    return False
+        report_and_exclude(slow)
+    else:
+        log.warning("%s", slow.describe())
 
 
 def _number(variable: str, default: float) -> float:

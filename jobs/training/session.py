@@ -29,10 +29,12 @@ from hpc_dl.jobs.training import membership
 from hpc_dl.jobs.training.chance import ChanceWatcher
 from hpc_dl.jobs.training.plan import TrainingPlan
 from hpc_dl.jobs.training.rank_state import SamplerPositions
-from hpc_dl.observe import HeartbeatWriter, Run, make_run_folder, write_summary
+from hpc_dl.observe import Run, make_run_folder, write_summary
 from hpc_dl.observe.divergence import Divergence
+from hpc_dl.observe.heartbeat import QueuedHeartbeatWriter
 from hpc_dl.observe.provenance import record_start
 from hpc_dl.observe.run_directory import SUMMARY
+from hpc_dl.observe.write_queue import write_queue
 from hpc_dl.world.membership import name_run_folder
 
 log = logging.getLogger("hpc_dl")
@@ -136,7 +138,7 @@ def session(
                 f"the run in {found.folder} is complete; pass a different --run-dir for a new run"
             )
         raise SystemExit(0)
-    heartbeat = HeartbeatWriter(found.folder, world.rank(), world.size(), plan.counted)
+    heartbeat = QueuedHeartbeatWriter(found.folder, world.rank(), world.size(), plan.counted)
     name_run_folder(world.current().comm, found.folder)
     recorder = found.folder if first else None
     if first:
@@ -348,6 +350,7 @@ class Session:
         # The first rank that exits ends the others. Before that, the save in progress, which may be
         # the last finite one, must be complete, and rank 0 must have marked the run.
         self._close_checkpointer()
+        write_queue.flush()
         job_group().comm.barrier()
         saves = self._checkpoint is not None and self._saves
         raise diverged_error(
@@ -363,6 +366,7 @@ class Session:
         logging.getLogger("hpc_dl.omissions").setLevel(logging.ERROR)
         self._close_checkpointer()  # First, because it unmarks a run whose parameters are finite.
         self._monitor.report(divergence)
+        write_queue.flush()
         job_group().comm.barrier()
         raise TrainingDivergedError(
             f"training has diverged: {divergence}. Lower --lr, or choose a --strategy and a "

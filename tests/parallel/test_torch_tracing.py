@@ -10,6 +10,7 @@ import torch
 import hpc_dl.torch as hvd
 from hpc_dl.errors import OptionError
 from hpc_dl.observe import step_times as record
+from hpc_dl.observe.write_queue import write_queue
 from hpc_dl.sync.step_monitor import FIRST_STEPS, SECONDS, StepMonitor
 from hpc_dl.tracing import clock
 from hpc_dl.world import current
@@ -67,6 +68,7 @@ def observe(part: str, delay: float, folder: Path) -> dict[str, object]:
     before = clock.times()
     train(20, **{part: delay if hvd.rank() == last else 0.0})
     *others, slow = hvd.allgather_object(clock.times().since(before).per_step())
+    write_queue.flush()
     lines = hvd.broadcast_object(record.read(folder))
     waits = [t.waiting for t in others]
     return {
@@ -124,6 +126,7 @@ def test_ranks_that_join_early_are_compared_later(folder, monkeypatch):
     hvd.join()
     take_steps(8)
     if hvd.rank() == 0:
+        write_queue.flush()
         assert len(record.read(folder)[0].ranks) == hvd.size()
 
 
@@ -149,6 +152,7 @@ def test_steps_of_a_group_of_some_ranks_do_not_count_for_all(folder, monkeypatch
     steps = FIRST_STEPS - 1  # The first one has no begin.
     seconds = hvd.allgather_object((ends[steps] - ends[0]) / steps)
     if hvd.rank() == 0:
+        write_queue.flush()
         line = record.read(folder)[0]
         assert line.steps == steps
         assert [t.total for t in line.ranks] == pytest.approx(seconds, rel=0.01)  # three digits

@@ -18,6 +18,7 @@ from hpc_dl.errors import MismatchError, ReplicaDivergenceError
 from hpc_dl.observe import heartbeat
 from hpc_dl.observe import step_times as record
 from hpc_dl.observe.stragglers import SlowRank, find_late
+from hpc_dl.observe.write_queue import write_queue
 from hpc_dl.sync import step_monitor
 from hpc_dl.sync.compression_guard import CompressionGuard
 from hpc_dl.sync.exchange import Health
@@ -158,6 +159,7 @@ def test_a_large_group_gathers_times_only_to_record_them(cause, tmp_path, monkey
         return gathered
 
     assert run_threads(RANKS, main) == [[5, 12, 20]] * RANKS
+    write_queue.flush()
     lines = [(line.step, line.slow and line.slow[:3:2]) for line in record.read(tmp_path)]
     assert lines == [(5, None), (12, (6, cause)), (20, None)]
 

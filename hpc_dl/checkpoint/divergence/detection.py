@@ -29,6 +29,7 @@ from hpc_dl.core.arrays.convert import is_keras_variable
 from hpc_dl.core.launcher_env import NEW_RUN_DIR, RUN_DIR
 from hpc_dl.errors import OptionError, TrainingDivergedError
 from hpc_dl.observe.divergence import Divergence, record_divergence
+from hpc_dl.observe.write_queue import write_queue
 from hpc_dl.world import Group
 
 log = logging.getLogger("hpc_dl.checkpoint")
@@ -723,9 +724,16 @@ class DivergenceMonitor:
             return
         if divergence is not None:
             log.warning("training has diverged: %s", divergence)
-        for folder in self.folders:
-            if os.path.isdir(folder):  # Unlike `Path.is_dir`, it does not raise.
-                record_divergence(folder, divergence)
+        folders = list(self.folders)
+
+        def mark() -> None:
+            for folder in folders:
+                if os.path.isdir(folder):  # Unlike `Path.is_dir`, it does not raise.
+                    record_divergence(folder, divergence)
+
+        write_queue.submit(mark)
+        if divergence is not None and self.policy.acts:
+            write_queue.flush()  # The job ends now.
 
 
 def _anomaly(step: int, symptom: str) -> Divergence:

@@ -28,6 +28,7 @@ from hpc_dl.errors import (
     TrainingDivergedError,
 )
 from hpc_dl.observe.divergence import ROLLBACKS, Divergence, Rollback
+from hpc_dl.observe.write_queue import write_queue
 from hpc_dl.world import CallSignature, Group
 
 log = logging.getLogger("hpc_dl.checkpoint")
@@ -74,6 +75,7 @@ class RollbackLog:
         """Read what earlier starts have recorded. Collective: every rank must call it."""
 
         def read(_: object) -> Any:
+            write_queue.flush()
             levels = None
             with suppress(FileNotFoundError, CheckpointError, ValueError):
                 levels = json.loads(read_file(self._folder / LEVELS))
@@ -115,8 +117,14 @@ class RollbackLog:
                 known |= {name: detector.initial, f"highest {name}": detector.highest}
         if known != self._saved_levels:
             self._saved_levels = known
-            with suppress(CheckpointError), without_waiting():  # A restart then measures its own.
-                write_durably(self._folder / LEVELS, [json.dumps(known).encode()])
+            path = self._folder / LEVELS
+
+            def write() -> None:
+                # After an error, a restart measures its own levels.
+                with suppress(CheckpointError), without_waiting():
+                    write_durably(path, [json.dumps(known).encode()])
+
+            write_queue.submit(write, path)
 
     def skips(self, step: int) -> bool:
         """Return whether the loop must skip a step; see ``Checkpointer.skips``."""

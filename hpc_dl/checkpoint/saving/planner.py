@@ -128,21 +128,16 @@ class Planner:
         return set() if plan is None else flat.tensors.keys() - plan.equal - plan.sharded
 
     def plan(
-        self,
-        state: Callable[[], Flat],
-        digest: Callable[[Any], str],
-        ranks: Ranks,
-        begin: Callable[[], str] | None,
-    ) -> tuple[WriteAssignment, TensorDivision | None, str]:
+        self, state: Callable[[], Flat], digest: Callable[[Any], str], ranks: Ranks
+    ) -> tuple[WriteAssignment, TensorDivision | None]:
         """Divide the work of one save. Collective: every rank must call it.
 
         Args:
             state: Returns this rank's state. If it raises an error, all ranks fail.
             digest: Hashes the bits, dtype and shape of a tensor.
-            begin: Called last, on rank 0, unless it is None.
 
         Returns:
-            What this rank writes; on rank 0, what all write; and the result of ``begin``.
+            What this rank writes, and on rank 0 what all ranks write.
 
         Raises:
             CheckpointError: The boxes of a tensor overlap or leave gaps. Raised on every rank.
@@ -204,10 +199,10 @@ class Planner:
             union = union_of(found[1], plan.equal | plan.sharded) if senders else None
             divided = self._job.divided(set(different))
             divisions.append(TensorDivision(self._job.equal, divided, union, found[2]))
-            return different, "" if begin is None else begin()
+            return different
 
-        different, begun = ranks.run_and_reduce("planning the save", check, _merge_checks, finish)
-        return plan.assignment(flat, set(different)), next(iter(divisions), None), begun
+        different = ranks.run_and_reduce("planning the save", check, _merge_checks, finish)
+        return plan.assignment(flat, set(different)), next(iter(divisions), None)
 
     def _replan(
         self, flat: Flat, ranks: Ranks, number: int, equal: frozenset[str], sharded: frozenset[str]

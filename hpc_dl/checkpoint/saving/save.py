@@ -3,11 +3,15 @@
 `Destination.save` compares the ranks' states, divides replicated tensors among their holders,
 writes one shard per rank, and commits the checkpoint by writing its manifest. With node-local
 storage, it writes there first and then copies the files to the shared directory.
+
+Training waits until `RankShare.to_host` has copied the pieces on its device. No rank may therefore
+touch the file system before that call.
 """
 
 import base64
 import json
 import logging
+import math
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -23,7 +27,7 @@ from hpc_dl.checkpoint.format.shards import (
     pieces_to_write,
     write_shard,
 )
-from hpc_dl.checkpoint.format.tensors import Array, bytes_of
+from hpc_dl.checkpoint.format.tensors import Array, ChunkedTensor, bytes_of
 from hpc_dl.checkpoint.format.tree import Flat
 from hpc_dl.checkpoint.node_local.nodes import Level
 from hpc_dl.checkpoint.node_local.redundancy import LAYOUT_KEY, NodeLayout, write_parity
@@ -35,6 +39,7 @@ from hpc_dl.comm.protocol import FEW_RANKS
 from hpc_dl.core.retries import without_waiting
 from hpc_dl.errors import CheckpointError
 from hpc_dl.observe.divergence import Divergence
+from hpc_dl.observe.write_queue import write_queue
 
 log = logging.getLogger("hpc_dl.checkpoint")
 
@@ -86,18 +91,13 @@ class Destination(NamedTuple):
 
         Collective: every rank must call it.
         """
-        found = self.ranks.run_and_reduce(
-            f"checking step {step}", lambda: divergence, lambda *both: earliest_divergence(both)
-        )
-        agreed = None if found is None else Divergence(*found)
-        facts = self.facts if agreed is None else {**self.facts, DIVERGED_KEY: agreed._asdict()}
         if self.level is None:
-            saved = write_to_store(step, state, self.store, self.ranks, facts, planner=self.planner)
-        else:
-            saved = write_to_nodes_first(
-                step, state, self.store, self.ranks, facts, self.level, self.planner
+            return write_to_store(
+                step, state, self.store, self.ranks, self.facts, 0, self.planner, divergence
             )
-        return saved._replace(divergence=agreed)
+        return write_to_nodes_first(
+            step, state, self.store, self.ranks, self.facts, self.level, self.planner, divergence
+        )
 
     def remove_old(self, saved: SaveResult, retention: Retention) -> None:
         """Remove old checkpoints once the new one has been read back."""
@@ -107,6 +107,15 @@ class Destination(NamedTuple):
             lambda: read_back(saved),
             finish=lambda _: len(self.store.prune(newest, keep_every=every)),
         )
+
+
+def _earlier(*divergences: Any) -> Divergence | None:
+    return earliest_divergence(divergences)
+
+
+def _marked(facts: Mapping[str, Any], divergence: Divergence | None) -> Mapping[str, Any]:
+    """Return the provenance of a checkpoint, with its divergence if it has one."""
+    return facts if divergence is None else {**facts, DIVERGED_KEY: divergence._asdict()}
 
 
 # --- the shared directory ---------------------------------------------------------------
@@ -120,6 +129,7 @@ def write_to_store(
     facts: Mapping[str, Any],
     attempt: int = 0,
     planner: Planner | None = None,
+    divergence: Divergence | None = None,
 ) -> SaveResult:
     """Write one checkpoint to the shared directory. Collective: every rank must call it.
 
@@ -134,21 +144,35 @@ def write_to_store(
         facts: The provenance to record in the manifest.
         attempt: The sequence number of the save, or 0 for the next one.
         planner: The planner of the previous save, whose plan may still be valid.
+        divergence: Marks the checkpoint as diverged, if any rank passes one.
 
     Raises:
         CheckpointError: The save failed. Raised on every rank; earlier checkpoints are intact.
     """
-    share, begun = divide_state(state, ranks, lambda: str(store.begin(step, attempt)), planner)
+    share = divide_state(state, ranks, planner)
+    arrays: dict[str, Array | ChunkedTensor] = {}
+
+    def copy() -> Divergence | None:
+        arrays.update(share.to_host())
+        write_queue.flush()  # A resumed run does not repeat the reports that precede this step.
+        return divergence
+
+    def begin(found: Any) -> Any:
+        return found, str(store.begin(step, attempt))
+
+    found, begun = ranks.run_and_reduce(f"saving step {step}", copy, _earlier, begin)
+    agreed = _earlier(found)
     folder = Path(begun)
     # Ranks that cannot send messages would have to all-gather the shards.
     packs = ranks.size > FEW_RANKS and ranks.concurrent
 
     def describe(files: Sequence[FileRecord], offsets: Sequence[int | None]) -> Manifest:
-        return share.manifest(step, files, facts, offsets)
+        return share.manifest(step, files, _marked(facts, agreed), offsets)
 
-    return write_checkpoint(
-        step, folder, store, ranks, lambda: share.write(folder, ranks, packs), describe
+    saved = write_checkpoint(
+        step, folder, store, ranks, lambda: share.write(arrays, folder, ranks, packs), describe
     )
+    return saved._replace(divergence=agreed)
 
 
 class RankShare(NamedTuple):
@@ -160,11 +184,20 @@ class RankShare(NamedTuple):
     division: TensorDivision | None
     """On rank 0, which rank writes which piece."""
 
-    def write(self, folder: Path, ranks: Ranks, packs: bool = False) -> FileRecord | bytes:
-        """Write this rank's shard; with ``packs``, return a small one instead."""
-        pieces = pieces_to_write(self.state, self.assignment)
-        arrays = to_host(pieces, self.state.tensors)
-        if packs and sum(piece.nbytes for piece in pieces.values()) < SMALL_SHARD:
+    def to_host(self) -> dict[str, Array | ChunkedTensor]:
+        """Return the pieces that this rank writes. In a background save, training now continues."""
+        return to_host(pieces_to_write(self.state, self.assignment), self.state.tensors)
+
+    def write(
+        self,
+        arrays: Mapping[str, Array | ChunkedTensor],
+        folder: Path,
+        ranks: Ranks,
+        packs: bool = False,
+    ) -> FileRecord | bytes:
+        """Write the result of `to_host` as a shard; with ``packs``, return a small one instead."""
+        sizes = (math.prod(array.shape) * array.dtype.itemsize for array in arrays.values())
+        if packs and sum(sizes) < SMALL_SHARD:
             return encode_shard(self.state.structure, arrays)
         return write_shard(folder, ranks.rank, ranks.size, self.state.structure, arrays)
 
@@ -193,14 +226,11 @@ class RankShare(NamedTuple):
 
 
 def divide_state(
-    state: Callable[[], Flat],
-    ranks: Ranks,
-    begin: Callable[[], str] | None = None,
-    planner: Planner | None = None,
-) -> tuple[RankShare, str]:
-    """Return what this rank writes, and the result of ``begin`` or ""; see `Planner.plan`."""
-    assignment, division, begun = (planner or Planner()).plan(state, digest, ranks, begin)
-    return RankShare(state(), assignment, division), begun
+    state: Callable[[], Flat], ranks: Ranks, planner: Planner | None = None
+) -> RankShare:
+    """Return what this rank writes; see `Planner.plan`."""
+    assignment, division = (planner or Planner()).plan(state, digest, ranks)
+    return RankShare(state(), assignment, division)
 
 
 def write_checkpoint(
@@ -338,6 +368,7 @@ def write_to_nodes_first(
     facts: Mapping[str, Any],
     level: Level,
     planner: Planner | None = None,
+    divergence: Divergence | None = None,
 ) -> SaveResult:
     """Like `write_to_store`, but write to ``level`` first and then copy to ``store``.
 
@@ -348,30 +379,35 @@ def write_to_nodes_first(
             be complete.
     """
     attempt = next(level.attempts)
+    agreed = _earlier(ranks.run_and_reduce(f"checking step {step}", lambda: divergence, _earlier))
+    facts = _marked(facts, agreed)
+    share = divide_state(state, ranks, planner)
     try:
         with without_waiting():  # The shared directory can take the checkpoint instead.
-            own, manifest = _write_to_nodes(step, attempt, state, ranks, facts, level, planner)
+            own, manifest = _write_to_nodes(step, attempt, share, ranks, facts, level)
     except CheckpointError as error:
         if ranks.rank == 0:
             log.warning("%s. Step %d is saved only to %s", error, step, store.root)
-        return write_to_store(step, state, store, ranks, facts, attempt, planner)
-    return _copy_to_shared(step, attempt, own, manifest, store, ranks, level)
+        return write_to_store(step, state, store, ranks, facts, attempt, planner, agreed)
+    saved = _copy_to_shared(step, attempt, own, manifest, store, ranks, level)
+    return saved._replace(divergence=agreed)
 
 
 def _write_to_nodes(
     step: int,
     attempt: int,
-    state: Callable[[], Flat],
+    share: RankShare,
     ranks: Ranks,
     facts: Mapping[str, Any],
     level: Level,
-    planner: Planner | None,
 ) -> tuple[FileRecord, Manifest | None]:
     """Return this rank's file and, only on the node leaders, the manifest."""
     leads = level.nodes.leads(ranks.rank)
     folder = level.store.folder(step, attempt)
+    arrays: dict[str, Array | ChunkedTensor] = {}
 
     def begin() -> None:
+        arrays.update(share.to_host())
         if leads:
             level.store.begin(step, attempt)
 
@@ -380,9 +416,10 @@ def _write_to_nodes(
     texts, manifests = [""], list[Manifest]()
 
     def write() -> FileRecord:
-        record = share.write(folder, ranks)
+        record = share.write(arrays, folder, ranks)
         assert isinstance(record, FileRecord)
         own.append(record)
+        write_queue.flush()  # See `write_to_store`.
         return record
 
     def to_leaders(what: str, call: Callable[[], Any], encode: Callable[[list[Any]], str]) -> str:
@@ -409,7 +446,6 @@ def _write_to_nodes(
 
     try:
         ranks.run_and_reduce(f"beginning step {step} on the nodes", begin)
-        share, _ = divide_state(state, ranks, planner=planner)
         listed = to_leaders(f"saving step {step} on the nodes", write, json.dumps)
         files = [FileRecord(*record) for record in json.loads(listed or "[]")]
         text = to_leaders(f"writing the parity of step {step}", add_parity, describe)

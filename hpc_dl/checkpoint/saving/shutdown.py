@@ -9,6 +9,7 @@ from hpc_dl.checkpoint.saving.save_session import SaveSession
 from hpc_dl.checkpoint.scheduling.stop import Reason, exit_after_save
 from hpc_dl.comm.mailbox import PeerFailedError
 from hpc_dl.errors import CheckpointError
+from hpc_dl.observe.write_queue import write_queue
 from hpc_dl.world import CallSignature
 
 log = logging.getLogger("hpc_dl.checkpoint")
@@ -84,6 +85,7 @@ class Shutdown:
 
         The first rank to exit may finalize MPI for all, as Horovod does.
         """
+        write_queue.flush()  # The first rank to exit may also end the others.
         session = self._session
         session.ranks.close()
         if session.ranks.size == 1:

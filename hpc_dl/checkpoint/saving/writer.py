@@ -26,6 +26,7 @@ from hpc_dl.checkpoint.saving.snapshot import (
 )
 from hpc_dl.former_names import renamed_attribute
 from hpc_dl.observe.divergence import Divergence
+from hpc_dl.observe.write_queue import write_queue
 
 log = logging.getLogger("hpc_dl.checkpoint")
 
@@ -220,6 +221,7 @@ class Writer:
         self.divergence = saved.divergence
         if self._monitor is not None and saved.divergence is not None:
             self._monitor.report(saved.divergence)
+            write_queue.flush()  # The mark is part of the save.
         if self.destination.ranks.rank == 0:
             log.log(
                 logging.INFO if first else logging.DEBUG,

@@ -17,6 +17,7 @@ from hpc_dl.keras.backend import NAME, adapter, has_global_metrics, to_numpy
 from hpc_dl.keras.callbacks.coordination import ModelCallback
 from hpc_dl.keras.callbacks.patches import calling_callback_list
 from hpc_dl.keras.keras2 import Callback
+from hpc_dl.observe.write_queue import write_queue
 from hpc_dl.world import allgather_object, global_process_set
 from hpc_dl.world.collectives import allreduce_now
 from hpc_dl.world.reports import reporter
@@ -277,6 +278,10 @@ class ReportCallback(Callback):
     def on_epoch_end(self, epoch: int, logs: dict[str, Any] | None = None) -> None:
         """Report the metrics of the epoch."""
         self._report(logs or {})
+
+    def on_train_end(self, logs: dict[str, Any] | None = None) -> None:
+        """Wait until all reports are written."""
+        write_queue.flush()
 
     def _report(self, values: dict[str, Any] | None) -> None:
         params = self.params or {}

@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 from typing import Any
 
+from hpc_dl.observe.write_queue import write_queue
 from hpc_dl.torch.lightning.package import Logger
 from hpc_dl.world.reports import reporter
 
@@ -48,3 +49,7 @@ class ReportLogger(Logger):
             planned = trainer.estimated_stepping_batches
             total = int(planned) if planned < float("inf") else None
         reporter().report(values, done, total, None if epoch is None else int(epoch) + 1, show)
+
+    def finalize(self, status: str) -> None:
+        """Wait until all reports are written; Lightning calls this when training has ended."""
+        write_queue.flush()

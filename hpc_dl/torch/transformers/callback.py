@@ -38,6 +38,7 @@ from hpc_dl.core.step_clock import clock
 from hpc_dl.core.sweep_task import current_task
 from hpc_dl.errors import CheckpointError, Interrupted, OptionError, TrainingDivergedError
 from hpc_dl.observe.divergence import Divergence
+from hpc_dl.observe.write_queue import write_queue
 from hpc_dl.torch.transformers.checkpoints import check_owner, mark_owner, note_start
 from hpc_dl.torch.transformers.patches import constructed_trainer, move_to_end, running_trainer
 from hpc_dl.torch.transformers.resume import Resumption
@@ -356,6 +357,7 @@ class CheckpointCallback(TrainerCallback):
             self._react(divergence, state.global_step)
             control.should_save = False  # save_total_limit would delete the finite checkpoints.
             if self._is_stopping:
+                write_queue.flush()  # The first rank that leaves may end the others.
                 hvd.barrier()
                 raise diverged_error(divergence, Path(args.output_dir))
         if control.should_save and self._policy.acts and self._monitor.is_undecided:
@@ -405,14 +407,15 @@ class CheckpointCallback(TrainerCallback):
 
     def _complete_checkpoint(self, step: int) -> Path:
         """Add the position in the data to the checkpoint that the Trainer has just written."""
+        if self._policy.acts and hvd.rank() == 0:
+            self._rollbacks.save_levels()
+        write_queue.flush()  # A resumed run does not repeat the reports that precede this step.
         checkpoint = checkpoint_folder(self._trainer)
         self._run.save(checkpoint)
         if hvd.rank() == 0:
             mark_owner(checkpoint, self._scheduler.longest_gap)
         self._remember(step, checkpoint)
         clock.saved(step)
-        if self._policy.acts and hvd.rank() == 0:
-            self._rollbacks.save_levels()
         return checkpoint
 
     def on_train_end(
@@ -426,6 +429,7 @@ class CheckpointCallback(TrainerCallback):
         end_stage(checkpoint_folder(self._trainer).parent, self._trainer.model, [state.max_steps])
         if not args.load_best_model_at_end:  # which has replaced the parameters
             self._monitor.agree(state.global_step)
+        write_queue.flush()
 
 
 def _prepare_rehearsal(args: Any, checkpoint: str | None = None) -> None:

@@ -13,6 +13,7 @@ from hpc_dl.cli import main
 from hpc_dl.observe import Run, read_metrics
 from hpc_dl.observe.divergence import Divergence, describe_divergence, record_divergence
 from hpc_dl.observe.reporter import Reporter
+from hpc_dl.observe.write_queue import write_queue
 from unit.cli.test_report_page import page_of
 from unit.launch.test_slurm_submission import here, hpc_dl, write_history  # noqa: F401
 
@@ -26,6 +27,7 @@ def train(run: Path, reports: list[dict[str, Any]], first: int = 1) -> Reporter:
     reporter = Reporter(run, 0, 1)
     for step, values in enumerate(reports, first):
         reporter.report(values, step, first + len(reports) - 1)
+    write_queue.flush()
     return reporter
 
 

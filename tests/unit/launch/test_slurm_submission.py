@@ -18,6 +18,7 @@ from hpc_dl.launch.slurm.submission import submit_environment
 from hpc_dl.observe.heartbeat import RunPosition
 from hpc_dl.observe.reporter import Reporter
 from hpc_dl.observe.stragglers import SlowRank
+from hpc_dl.observe.write_queue import write_queue
 from hpc_dl.sync.step_monitor import report_slow_rank
 
 pytestmark = pytest.mark.system
@@ -403,6 +404,7 @@ def test_a_slow_node_is_left_out_by_the_next_start(
     monkeypatch.setenv("HPC_DL_RUN_DIR", str(here / "run"))
     report_slow_rank(SlowRank(1, "n1", "data", 1.4, since=0.0))
     report_slow_rank(SlowRank(2, "n2", "network", 1.6, since=0.0, whole_host=True))
+    write_queue.flush()
     assert record.excluded_nodes(here / "run") == ["n2"]
     # An elastic job goes on at once without those.
     assert not (here / "run" / "slurm" / "excluded").exists()

@@ -7,6 +7,7 @@ import pytest
 from hpc_dl.observe import heartbeat
 from hpc_dl.observe.heartbeat import RunPosition, RunPositionWriter, read_run_position
 from hpc_dl.observe.plots import comparison
+from hpc_dl.observe.write_queue import write_queue
 
 pytestmark = pytest.mark.system
 
@@ -21,6 +22,7 @@ def test_a_position_estimates_the_time_left(
     for done in range(20):
         writer.step(done // 10, done % 10 + 1)
         now[0] += 1.0
+    write_queue.flush()
     found = read_run_position(tmp_path)
     assert found is not None
     assert 20 - heartbeat.POSITION_INTERVAL <= found.step <= 20
@@ -38,6 +40,7 @@ def test_a_resumed_run_measures_its_own_speed(
     for step in range(1, 11):
         writer.step(90, step)
         now[0] += 2.0
+    write_queue.flush()
     found = read_run_position(tmp_path)
     assert found is not None
     assert found.rate == pytest.approx(0.5)
@@ -54,6 +57,7 @@ def test_a_position_has_the_speed_of_the_later_half(
         slow = step < 30
         now[0] += 3.0 if slow else 1.0
         waited[0] += 2.0 if slow else 0.25
+    write_queue.flush()
     found = read_run_position(tmp_path)
     assert found is not None
     assert (found.speed, found.samples) == (pytest.approx(1.0, rel=0.05), 64)

@@ -20,6 +20,7 @@ from hpc_dl.observe import reporter as report_recorder
 from hpc_dl.observe.heartbeat import read_heartbeats, read_run_position
 from hpc_dl.observe.reporter import Reporter
 from hpc_dl.observe.trackers import Trackers
+from hpc_dl.observe.write_queue import write_queue
 
 
 def steps_in(folder: Path, name: str = "loss") -> list[int]:
@@ -118,6 +119,7 @@ def test_the_length_need_be_given_only_once(
     reporter = Reporter(tmp_path, 0, 1)
     reporter.report({"loss": 1.0}, 2, 10)
     reporter.report({"test_loss": 1.0}, 3)
+    write_queue.flush()
     position = read_run_position(tmp_path)
     assert position is not None
     assert (position.step, position.steps) == (3, 10)
@@ -129,6 +131,7 @@ def test_status_shows_the_step_of_a_run_of_unknown_length(tmp_path: Path) -> Non
     reporter = Reporter(tmp_path, 0, 1)
     reporter.report({"loss": 1.0}, 1200)
     reporter.report({"accuracy": 1.0}, 1)  # Numbered by epoch.
+    write_queue.flush()
     assert run_status.launched_status(tmp_path).progress == "step 1,200"
     reporter.report({"loss": 1.0}, 5, epoch=2)
     reporter.close(complete=True)
