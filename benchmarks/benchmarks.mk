@@ -58,6 +58,9 @@ bench-scale: .venv/stamp-all  ## cost of each phase of a job at 64, 512 and 8,19
 bench-checkpoint: .venv/stamp-all  ## training stall and write time of a checkpoint
 	$(PYTHON) benchmarks/checkpoint.py
 
+bench-slow-file-system: mock-gpus  ## a step that saves to a slow file system on mock GPUs, against async_save
+	$(ON_MOCK_GPUS) -m hpc_dl.cli launch -n 2 benchmarks/slow_file_system.py
+
 bench-elastic: horovod  ## work lost in a rank failure, against restarts and Horovod
 	$(PYTHON) benchmarks/elastic.py
 
