@@ -44,7 +44,10 @@ def progress() -> Iterator[Callable[[str, int, int], None]]:
             if bar.tasks[0].description != stage:
                 bar.reset(task)
             bar.update(task, description=stage, completed=done, total=total, metrics=sizes)
-            (bar.start if done < total else bar.stop)()
+            if done < total:
+                bar.start()
+            else:
+                bar.stop()
         elif time.monotonic() - last > _INTERVAL:
             last = time.monotonic()
             click.echo(f"{stage}: {sizes}", err=True)

@@ -79,13 +79,19 @@ def _count_per_node(text: str, allocation: Allocation | None, has_hosts: bool) -
         return int(text)
     if text not in ("auto", "gpu", "xpu", "cpu"):
         raise OptionError(f"--nproc-per-node {text!r}: expected a number above 0, gpu, cpu or auto")
-    gpus = 0 if has_hosts or text == "cpu" else allocation.gpus if allocation else count_gpus()
+    gpus: int | None = 0
+    if not has_hosts and text != "cpu":
+        gpus = allocation.gpus if allocation else count_gpus()
     if has_hosts or gpus is None:
         raise OptionError(f"--nproc-per-node {text}: the nodes may differ; pass a number")
     if not gpus and text in ("gpu", "xpu"):
         where = "the allocation has" if allocation else "this machine has"
         raise OptionError(f"--nproc-per-node {text}: {where} no usable GPU; pass a number")
-    return gpus or (allocation.cores if allocation else 0) or cores()
+    if gpus:
+        return gpus
+    if allocation and allocation.cores:
+        return allocation.cores
+    return cores()
 
 
 def _apply_node_options(

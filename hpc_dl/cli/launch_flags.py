@@ -182,7 +182,8 @@ def _translate_elastic(given: dict[str, Any], options: dict[str, Any]) -> None:
         raise OptionError("--min-np and --max-np repeat --elastic MIN:MAX; pass only one form")
     if options["elastic"] or not (least or most or script):
         return
-    if not (least := least or options["ranks"]):
+    least = least or options["ranks"]
+    if not least:
         raise OptionError("an elastic job needs a minimum size; pass --min-np N or -np N")
     options["elastic"] = f"{least}:{most or ''}"
 

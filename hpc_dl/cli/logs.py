@@ -126,8 +126,10 @@ def _show_last(log: BinaryIO, lines: int, raw: bool = False) -> None:
     found, start, length = list[bytes](), end, _CHUNK
     while start and len(found) <= lines:
         start = log.seek(max(0, end - length))
-        # Skip the partial line. The carriage returns of a progress bar do not end a line.
-        read = io.BytesIO(log.read(end - start)).readlines()[bool(start) :]
+        # The carriage returns of a progress bar do not end a line.
+        read = io.BytesIO(log.read(end - start)).readlines()
+        if start:
+            read = read[1:]  # Skip the partial line.
         found = read if raw else merge_repeats(read)
         if length >= _MAX_MERGED and len(read) > lines:
             break

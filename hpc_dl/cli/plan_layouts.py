@@ -172,7 +172,9 @@ def kept_bytes(spec: str) -> int:
     """Return the extra bytes per gradient element that a compression or cast keeps."""
     scheme = make(spec)
     cast = policy_of(scheme).cast
-    return _kept(scheme) if cast is None else 0 if cast == "none" else 2
+    if cast is None:
+        return _kept(scheme)
+    return 0 if cast == "none" else 2
 
 
 def _kept(scheme: Scheme) -> int:

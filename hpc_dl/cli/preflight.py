@@ -374,7 +374,8 @@ def check_nodes(
 
 
 def _decode(fields: dict[str, Any]) -> RankReport:
-    fields["gpus"] = fields["gpus"] and [devices.Gpu(**gpu) for gpu in fields["gpus"]]
+    if fields["gpus"]:
+        fields["gpus"] = [devices.Gpu(**gpu) for gpu in fields["gpus"]]
     return RankReport(**fields)
 
 

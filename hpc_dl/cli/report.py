@@ -366,7 +366,11 @@ def _task_states(run: Path, submitted: record.Record | None) -> dict[str, str]:
 def _array_state(tasks: Mapping[str, str]) -> tuple[str, str, str]:
     counts = Counter(tasks.values())
     detail = ", ".join(f"{counts[state]} {state}" for state in STATES if counts[state])
-    color = "bad" if counts[DIVERGED] else "good" if counts[COMPLETE] == len(tasks) else ""
+    color = ""
+    if counts[DIVERGED]:
+        color = "bad"
+    elif counts[COMPLETE] == len(tasks):
+        color = "good"
     return f"job array of {plural(len(tasks), 'task')}", color, detail
 
 
@@ -475,7 +479,8 @@ def _settings(
 ) -> dict[str, Any]:
     """Return the command line, the job's options and the Slurm settings."""
     latest = starts[-1] if starts else None
-    command = submitted.command if submitted else latest.command if latest else ()
+    source = submitted or latest
+    command = source.command if source else ()
     settings: dict[str, Any] = {"command": command} if command else {}
     settings |= options
     if settings.get("comm") == "auto" and isinstance(summary.get("comm"), str):
@@ -539,7 +544,11 @@ def rank_table(lines: Sequence[Line], beats: Sequence[Heartbeat], now: float) ->
     rows = []
     for rank in shown:
         beat, parts = known.get(rank), times.get(rank, {})
-        cells = [str(rank), beat.host if beat else hosts[rank] if rank < len(hosts) else ""]
+        if beat:
+            host = beat.host
+        else:
+            host = hosts[rank] if rank < len(hosts) else ""
+        cells = [str(rank), host]
         if beat:
             speed, age = shorten(round(beat.images_per_second, 1)), duration(now - beat.time)
             cells += [str(beat.steps), speed, f"{age} ago"]

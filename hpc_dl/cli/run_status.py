@@ -510,7 +510,15 @@ def launched_status(run: Path) -> JobStatus:
     if is_private and not (runs_now or complete or record.ending(run)):
         message = f"only the run's owner can read {END}, of which earlier releases wrote no summary"
         return JobStatus(run, "", "unknown", message, count_starts(run), progress(run, False), None)
-    state = "running" if runs_now else "finished" if complete else "stopped"
+    if runs_now:
+        state = "running"
+        code = None
+    elif complete:
+        state = "finished"
+        code = 0
+    else:
+        state = "stopped"
+        code = 1
     message = _describe_running(run) if runs_now else _last_change(run)
     if state == "stopped" and (failure := final_failure(run)) is not None:
         message = failure[1]
@@ -520,7 +528,6 @@ def launched_status(run: Path) -> JobStatus:
         message = f"no heartbeat for {duration(time.time() - latest)}"
     elif host not in ("", socket.gethostname()):
         message = f"launched on {host}; run `hpc-dl status` there to check that it is still alive"
-    code = None if runs_now else 0 if complete else 1
     starts, done = count_starts(run), progress(run, runs_now)
     return mark_diverged(JobStatus(run, "", state, message, starts, done, code))
 

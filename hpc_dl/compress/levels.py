@@ -80,7 +80,8 @@ class Levels(FusedCodec):
         return self._header(unit.size) + -(-unit.size * self.width // 8)
 
     def _header(self, size: int) -> int:
-        return 4 * (1 + self.has_middle) * -(-size // self.block)
+        numbers = 2 if self.has_middle else 1
+        return 4 * numbers * -(-size // self.block)
 
     def _parts(self, payload: Bytes, size: int) -> tuple[Floats, Floats, Bytes]:
         """Return views of the midpoints, the step sizes and the codes."""
@@ -223,7 +224,7 @@ def _encode(
     codes: Any,
 ) -> None:
     size, per = len(x), 8 // bits
-    half = np.float32((1 << bits) - 1 - (kind != MIN_MAX)) * _HALF
+    half = np.float32((1 << bits) - (1 if kind == MIN_MAX else 2)) * _HALF
     coded = np.zeros(block, np.uint8)
     draws = np.full(block, _HALF, np.float32)
     lanes = np.zeros(LANES, np.float32)
@@ -357,7 +358,7 @@ def _encode_reference(
     codes: Bytes,
 ) -> None:
     per = 8 // bits
-    half = np.float32((1 << bits) - 1 - (kind != MIN_MAX)) * _HALF
+    half = np.float32((1 << bits) - (1 if kind == MIN_MAX else 2)) * _HALF
     if use_residual:
         residual += x
     for number in range(len(steps)):
@@ -389,7 +390,7 @@ def _decode(
     middles: Any, steps: Any, codes: Any, block: int, bits: int, kind: int, out: Any, add: bool
 ) -> None:
     size, per = len(out), 8 // bits
-    half = np.float32((1 << bits) - 1 - (kind != MIN_MAX)) * _HALF
+    half = np.float32((1 << bits) - (1 if kind == MIN_MAX else 2)) * _HALF
     mask = np.uint8((1 << bits) - 1)
     coded = np.zeros(block, np.uint8)
     for number in range(len(steps)):
@@ -423,7 +424,7 @@ def _decode_reference(
     add: bool,
 ) -> None:
     per = 8 // bits
-    half = np.float32((1 << bits) - 1 - (kind != MIN_MAX)) * _HALF
+    half = np.float32((1 << bits) - (1 if kind == MIN_MAX else 2)) * _HALF
     mask = np.uint8((1 << bits) - 1)
     for number in range(len(steps)):
         start = number * block

@@ -384,7 +384,8 @@ def _orthonormalised(rows: Floats, j: int) -> bool:
             for k in range(j):
                 row -= np.float32(_dot(row, rows[k])) * rows[k]
         norm = np.sqrt(_dot(row, row))
-        if not (DEPENDENT if turn == 1 else 0.0) < norm < np.inf:
+        least = DEPENDENT if turn == 1 else 0.0
+        if not least < norm < np.inf:
             return False
         row[:] = row.astype(np.float64) * (1.0 / norm)
     return True

@@ -213,7 +213,8 @@ def _scan(folder: Path) -> tuple[list[os.DirEntry[str]], list[str]]:
     folders, files = [], []
     for entry in shown:
         # DirEntry.is_dir raises for a link that cannot be resolved.
-        if os.path.isdir(entry) if entry.is_symlink() else entry.is_dir():
+        is_folder = os.path.isdir(entry) if entry.is_symlink() else entry.is_dir()
+        if is_folder:
             folders.append(entry)
         else:
             files.append(entry.name)

@@ -77,7 +77,9 @@ def device_problems(timeout: float = TIMEOUT, expected: int = 0) -> list[str]:
         expected: The number of GPUs that this process should see.
     """
     gpus, problems = find_gpus(wanted=expected, timeout=timeout, warn=_print_warning)
-    return problems or ([] if gpus is None else check_gpus(gpus, expected))
+    if problems:
+        return problems
+    return [] if gpus is None else check_gpus(gpus, expected)
 
 
 def check_gpus(gpus: Iterable[Gpu], expected: int) -> list[str]:

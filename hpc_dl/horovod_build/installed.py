@@ -195,7 +195,11 @@ def _key_differences(then: Key, folder: Path, environ: Mapping[str, str]) -> tup
     frameworks: Frameworks = "both"
     if then.torch is None or then.tensorflow is None:
         frameworks = "torch" if then.torch else "tensorflow"
-    gpu: Gpu = "nccl" if then.gpu == "nccl" else "mpi" if then.gpu == "mpi" else "none"
+    gpu: Gpu = "none"
+    if then.gpu == "nccl":
+        gpu = "nccl"
+    elif then.gpu == "mpi":
+        gpu = "mpi"
     try:
         now = plan_build(BuildRequest(folder, frameworks, gpu), environ).key
     except HpcDlError as error:

@@ -44,7 +44,9 @@ class Framework:
     @property
     def gpus(self) -> str:
         """The GPU platform that it was built for, as in ``CUDA 12.8``; empty for a CPU build."""
-        return f"CUDA {self.cuda}" if self.cuda else f"ROCm {self.rocm}" if self.rocm else ""
+        if self.cuda:
+            return f"CUDA {self.cuda}"
+        return f"ROCm {self.rocm}" if self.rocm else ""
 
     def __str__(self) -> str:
         return f"{self.name} {self.version}" + (f" ({self.gpus})" if self.gpus else "")

@@ -132,14 +132,14 @@ class Accumulator:
 
     def _apply(self, step: ApplyStep) -> None:
         """Call ``step`` with the sums, and clear them."""
-        sums = [
-            None
-            if i not in self._seen
-            else s.value / self._passes
-            if self._average and not is_overwritten_by_gradient(v)
-            else keras.ops.convert_to_tensor(s)
-            for i, (s, v) in enumerate(zip(self._sums, self._variables, strict=True))
-        ]
+        sums: list[Any] = []
+        for i, (s, v) in enumerate(zip(self._sums, self._variables, strict=True)):
+            if i not in self._seen:
+                sums.append(None)
+            elif self._average and not is_overwritten_by_gradient(v):
+                sums.append(s.value / self._passes)
+            else:
+                sums.append(keras.ops.convert_to_tensor(s))
         step(sums)
         for s in self._sums:
             s.assign(keras.ops.zeros_like(s))

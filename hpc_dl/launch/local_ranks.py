@@ -43,7 +43,8 @@ def main(size: int, command: Sequence[str]) -> int:
             del running[rank]
             if status < 0 and not code:  # The launcher reads mpirun's words for this.
                 print(f"process rank {rank} exited on signal {-status}", file=sys.stderr)
-            code = code or (status if status >= 0 else 128 - status)
+            if not code:
+                code = status if status >= 0 else 128 - status
             if not status:  # Other ranks may be waiting for it to connect.
                 roster.process_ended(rank, "it has exited")
         if (code or os.getppid() != launcher) and kill_at == math.inf:

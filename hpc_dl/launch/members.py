@@ -99,8 +99,11 @@ def main(
     exported = (*exported, IGNORE_SIZE_LIMITS)
     supervisor: JobSupervisor | ElasticSupervisor
     elastic_starter: MemberStarter
-    # One connection to the roster, and another to an agent or two pipes from ssh.
-    files_each = 2 if srun and elastic else 3 if hosts or discover else 1
+    files_each = 1  # The connection to the roster.
+    if srun and elastic:
+        files_each += 1  # The connection to an agent.
+    elif hosts or discover:
+        files_each += 2  # The pipes from ssh.
     with ExitStack() as stack:
         try:
             if elastic:

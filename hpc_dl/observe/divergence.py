@@ -184,7 +184,12 @@ def main_losses(names: Iterable[str], evaluation: bool = True) -> list[str]:
     for name in names:
         words = set(re.findall(r"[a-z]+", name.lower()))
         if "loss" in words and not words & _OTHER:
-            levels[0 if words <= _TRAINING else 2 if words & _EVALUATION else 1].append(name)
+            if words <= _TRAINING:
+                levels[0].append(name)
+            elif words & _EVALUATION:
+                levels[2].append(name)
+            else:
+                levels[1].append(name)
     return next(filter(None, levels if evaluation else levels[:2]), [])
 
 

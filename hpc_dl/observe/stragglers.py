@@ -159,8 +159,10 @@ class SlowRankWatch:
     def __init__(self, hosts: Sequence[str]):
         self._hosts = hosts
         self._found: list[Suspect] = []
-        self._since, self._others = 0.0, 0
-        """When the suspect first appeared, and the comparisons since it was last confirmed."""
+        self._since = 0.0
+        """When the suspect first appeared."""
+        self._others = 0
+        """The comparisons since the suspect was last confirmed."""
         self.slow: SlowRank | None = None
         """The current straggler, if any."""
 

@@ -181,7 +181,7 @@ def describe(model: Any, lora: int | None = None) -> Transformer:
     # A plan gathers the outputs of fused projections, and those that are normalized as a whole.
     styles = (getattr(config, "base_model_tp_plan", None) or {}).items()
     gathers = [name for name, style in styles if style in ("colwise_gather_output", "colwise_rep")]
-    gathered = split * any(name.endswith(("q_proj", "qkv_proj")) for name in gathers)
+    gathered = split if any(name.endswith(("q_proj", "qkv_proj")) for name in gathers) else 0.0
 
     experts = entry("num_local_experts", "num_experts", "n_routed_experts")
     chosen = entry("num_experts_per_tok", "moe_top_k") if experts else 0
@@ -197,7 +197,8 @@ def describe(model: Any, lora: int | None = None) -> Transformer:
         routed = sum(p.numel() for name, p in blocks.named_parameters() if ".experts." in name)
         unused = routed * (1 - chosen / experts)
     split += saved * features
-    gathered += saved * features * any(name.endswith("gate_up_proj") for name in gathers)
+    if any(name.endswith("gate_up_proj") for name in gathers):
+        gathered += saved * features
 
     # Query, key and value read one tensor, and so do the two halves of a gated MLP.
     names = {name.rpartition(".")[2] for name, _ in blocks[-1].named_modules()}

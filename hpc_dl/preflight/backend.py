@@ -52,7 +52,8 @@ def _read_script(script: str) -> str:
             first, *parts = script.split(".")
             found = importlib.util.find_spec(first)
             for part in parts:
-                found = found and PathFinder.find_spec(part, found.submodule_search_locations or [])
+                if found:
+                    found = PathFinder.find_spec(part, found.submodule_search_locations or [])
             script = (found.origin or "").replace("__init__.py", "__main__.py") if found else ""
         return importlib.util.decode_source(Path(script).read_bytes())
     return ""

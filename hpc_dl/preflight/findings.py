@@ -59,9 +59,10 @@ class Findings:
         """
         if not message or check in self._ignored:
             return
+        found = self.warnings
         if severe:
             message = skippable(check, message)
-        found = self.warnings if not severe else self.errors if of_job else self.problems
+            found = self.errors if of_job else self.problems
         for node in nodes:
             found.setdefault(node, []).append(message)
 

@@ -314,7 +314,8 @@ class OuterRunner(GlobalModelRunner):
         """
         fragment = self._fragments[index]
         fragment.traffic = fragment.average.traffic()
-        self.rounds += index == len(self._fragments) - 1
+        if index == len(self._fragments) - 1:
+            self.rounds += 1
         if not result.values:  # No rank has trained.
             return
         end_step(self._group, began, self._device, self._probes_links)

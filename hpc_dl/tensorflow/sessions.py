@@ -200,7 +200,7 @@ class Negotiator:
             votes = np.array([own, _NO_KEY - own, is_late], np.int64)
             allreduce_in_group(self._group, votes, Op.MAX, 1.0, "Session.run")
             candidate, lowest = int(votes[0]), _NO_KEY - int(votes[1])
-            if candidate == lowest != _NO_KEY:
+            if candidate == lowest and lowest != _NO_KEY:
                 return candidate
         if votes[2]:
             raise MismatchError(

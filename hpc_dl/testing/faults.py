@@ -119,9 +119,11 @@ class Injector:
     def __init__(self, faults: Sequence[Fault], rank: int, workers: int):
         """Select the faults that this rank injects: its own, and on rank 0 those of the servers."""
         self._rank, self._steps = rank, 0
-        self._faults = [
-            fault for fault in faults if (fault.rank if fault.rank < workers else 0) == rank
-        ]
+        self._faults: list[Fault] = []
+        for fault in faults:
+            injector = fault.rank if fault.rank < workers else 0
+            if injector == rank:
+                self._faults.append(fault)
         self._slowdown, self._last_step = 1.0, time.monotonic()
 
     def reach(self) -> None:

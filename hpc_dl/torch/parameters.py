@@ -413,7 +413,11 @@ class DuplicateWorkCheck:
                 f"{seed}, and seed NumPy and any environment likewise"
             )
         # A loader draws a seed in each epoch, so noise must change the state more often.
-        elif len(self._draws) == len(self.STEPS) - 1 >= len(self._epochs) and not draws_differ:
+        elif (
+            len(self._draws) == len(self.STEPS) - 1
+            and len(self._draws) >= len(self._epochs)
+            and not draws_differ
+        ):
             message = (
                 "all ranks draw the same random numbers in each step, so they apply the same "
                 f"dropout masks, noise or augmentations. To give each its own, {seed}. Use a "

@@ -493,7 +493,8 @@ class _StrategyOptimizer(SharedParamGroups):
             OptionError: The strategy would have to restart, but has messages under way or servers.
         """
         session = self._strategy_session
-        own = states[rank if len(states) == size else 0] if states else {}
+        index = rank if len(states) == size else 0
+        own = states[index] if states else {}
         is_exact = session.resumes_exactly(own)
         if is_exact and _TRAINED in own:
             learns = [bool(flag) for flag in own[_TRAINED]]

@@ -469,7 +469,8 @@ class Group:
 
         def count() -> int:
             nonlocal label, generation
-            if generation != (generation := self.generation):
+            if generation != self.generation:
+                generation = self.generation
                 label = self.name(f"counter.{what}", None)
             return self._count(label)
 

@@ -168,8 +168,8 @@ FAULTS = (
     Fault(
         "passes not averaged",
         "hpc_dl/keras/accumulation.py",
-        "else s.value / self._passes",
-        "else s.value",
+        "sums.append(s.value / self._passes)",
+        "sums.append(s.value)",
         "parallel/test_keras_optimizer.py",
     ),
     Fault(

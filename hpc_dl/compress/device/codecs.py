@@ -41,10 +41,10 @@ class DeviceLevels(DeviceCodec):
     def __init__(self, codec: Levels):
         super().__init__(codec)
         self.block, self.width, self.random = codec.block, codec.width, codec.random
-        self.numbers = 1 + codec.has_middle
+        self.numbers = 2 if codec.has_middle else 1
         self._kind, self._has_middle = codec.kind, codec.has_middle
         self._per = 8 // codec.width
-        self._half = ((1 << codec.width) - 1 - (codec.kind != MIN_MAX)) / 2
+        self._half = ((1 << codec.width) - (1 if codec.kind == MIN_MAX else 2)) / 2
 
     def _encode(self, values: torch.Tensor, draws: torch.Tensor) -> Encoded:
         middles, steps, codes = [], [], []

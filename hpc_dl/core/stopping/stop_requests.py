@@ -179,7 +179,8 @@ class StopRequests:
             self._path.with_name(ASKED).touch()
             return
         # A wrapper may have taken the request for its rank, or a launcher leave it to its ranks.
-        if (ASKED if self._is_attached else ATTACHED) not in os.listdir(self._path.parent):
+        mark = ASKED if self._is_attached else ATTACHED
+        if mark not in os.listdir(self._path.parent):
             self._path.with_name(UNHANDLED).touch()
 
     def _wait(self, known: dict[int, float]) -> dict[int, float]:

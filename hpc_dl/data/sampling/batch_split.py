@@ -173,7 +173,7 @@ class Division:
     def steps(self, left: int, rank: int = 0) -> int:
         """Return how many batches a rank has."""
         whole, last = divmod(self.shared(left), self.per_step)
-        return whole + (last > rank)
+        return whole + 1 if last > rank else whole
 
     def own(self, samples: int) -> int:
         """Return this rank's share of ``samples`` distributed samples."""

@@ -201,7 +201,7 @@ class Order:
         """Return the ``length`` samples of an epoch. A longer epoch begins with the same ones."""
         if self.weights is not None:
             bits = random_bits(Purpose.DRAWS, self.seed, epoch)
-            return (self._repeated if self.replacement else self._distinct)(bits)
+            return self._repeated(bits) if self.replacement else self._distinct(bits)
         if self.shuffle:
             return permutation(self.samples, self.seed, epoch)[: self.length]
         return np.arange(self.length, dtype=np.int64)

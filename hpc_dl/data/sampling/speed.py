@@ -104,8 +104,10 @@ class SharesBySpeed:
         self._lock = threading.Lock()
         """Held during an exchange, so that no loader reads ahead with the former batch sizes."""
         self._shortest = min(MOST, FIRST * -(-division.size // RANKS_PER_INTERVAL))
-        self._steps, self._interval = 0, self._shortest
-        """Steps since the last exchange, and from it to the next one."""
+        self._steps = 0
+        """Steps since the last exchange."""
+        self._interval = self._shortest
+        """Steps from the last exchange to the next one."""
         self._speeds: list[float] = []
         """The throughput in each step since the last exchange."""
         self._timed: list[tuple[range, int]] = []

@@ -331,8 +331,10 @@ class TextLoader:
                     counts.longest = max(counts.longest, len(whole.tokens))
                     if len(whole.tokens) > options.length:
                         counts.first_long = counts.first_long or where
-                        counts.dropped += example is None
-                        counts.truncated += example is not None
+                        if example is None:
+                            counts.dropped += 1
+                        else:
+                            counts.truncated += 1
                     if example is not None:
                         end += len(example.tokens)
                         index.extend((end, rows))
@@ -353,7 +355,9 @@ class TextLoader:
     def _tokens_path(self, start: Sequence[int]) -> Path | None:
         # Plain text without start tokens has the key that it always had.
         if self._options.legacy_tokens:
-            return self._path(".tokens", *["rows"] * any(map(is_json_lines, self._files)))
+            if any(map(is_json_lines, self._files)):
+                return self._path(".tokens", "rows")
+            return self._path(".tokens")
         if not start and not self._has_tables and not self._options.format:
             return self._path(".tokens")
         options = replace(self._options, length=0)

@@ -49,7 +49,9 @@ class Tokenizer(Protocol):
 class Bytes:
     """Byte-level UTF-8 tokenizer, for training from scratch in any language."""
 
-    name, size, end = "bytes", 256, 0  # no text has a zero byte
+    name = "bytes"
+    size = 256
+    end = 0  # no text has a zero byte
     start: tuple[int, ...] = ()
 
     def encode(self, text: str) -> Tokens:

@@ -193,7 +193,8 @@ def call_before_first_batch(model: Any, act: Callable[[Any], None]) -> None:
     def run(data: Any) -> Any:
         nonlocal inner, acted
         if not acted:
-            acted, outer = True, model.train_function  # It may wrap this function by now.
+            acted = True
+            outer = model.train_function  # It may wrap this function by now.
             act(data)
             if model.train_function is not outer:  # Adapted layers replace the function.
                 inner, model.train_function = model.train_function, outer

@@ -466,7 +466,8 @@ class ResumableFit:
             self._data.is_exact = False
             if saved.steps and steps:
                 saved.lengths = [steps] * len(saved.lengths)
-                saved.batch = saved.batch and max(1, saved.batch * steps // saved.steps)
+                if saved.batch:
+                    saved.batch = max(1, saved.batch * steps // saved.steps)
             saved.steps = steps
         return saved
 

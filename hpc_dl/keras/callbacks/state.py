@@ -323,7 +323,10 @@ class CallbackStates:
         if base is tuple or not is_same:
             return current._make(items) if hasattr(current, "_make") else base(items)
         current.clear()
-        (current.update if base is set else current.extend)(items)
+        if base is set:
+            current.update(items)
+        else:
+            current.extend(items)
         return current
 
 

@@ -172,7 +172,9 @@ def _divide_samples(samples: Samples, settings: Settings) -> Share:
 
 def _batch_size(count: int, settings: Settings) -> int:
     """Return the batch size, with Keras' defaults."""
-    return settings.batch_size or (-(-count // settings.steps) if settings.steps else 32)
+    if settings.batch_size:
+        return settings.batch_size
+    return -(-count // settings.steps) if settings.steps else 32
 
 
 def _divide_steps(steps: int | None, count: int | None) -> int | None:

@@ -196,7 +196,8 @@ def _check_model(model: Any) -> None:
             f"hvd.fit takes the model first, but got a {type(model).__name__}; write "
             "hvd.fit(model, x, y, ...)"
         )
-    if not (model._is_compiled if is_keras2(model) else model.compiled):
+    is_compiled = model._is_compiled if is_keras2(model) else model.compiled
+    if not is_compiled:
         raise OptionError(f"model {model.name!r} is not compiled; call model.compile() first")
     obstacle = ""
     if current().group.is_elastic:

@@ -56,8 +56,9 @@ class JoinedRank:
         """
         self._optimizer, self._group, self._is_local, self._take = optimizer, group, is_local, take
         self._label, self._step = label, JoinedStep(self._hear)
-        self._name, self._generation = "", 0
+        self._name = ""
         """The name of the announcements, chosen in the first step and after each admission."""
+        self._generation = 0
 
     def announce(self, gradients: Sequence[Any], variables: Sequence[Any]) -> None:
         """Announce a step to joined ranks. The optimizer must be built for these variables."""

@@ -94,7 +94,7 @@ class Allocation:
             slots = [per_node] * len(names)
         elif ranks is not None:
             each, extra = divmod(ranks, len(names))
-            slots = [each + (number < extra) for number in range(len(names))]
+            slots = [each + 1 if number < extra else each for number in range(len(names))]
         elif self.has_tasks or self.gpus == 0:
             slots = list(self.slots[:nodes])
         elif self.gpus is None:

@@ -119,7 +119,8 @@ def _parse_lines(lines: Iterable[tuple[str, str]]) -> dict[str, int]:
         try:
             for number, (name, slots) in enumerate(_parse_line(line)):
                 hosts[name] = hosts.get(name, 0) + slots
-                expanded += number > 0
+                if number > 0:
+                    expanded += 1
                 if expanded > MAX_HOSTS or len(hosts) > MAX_HOSTS:
                     raise ValueError(f"there are more than {MAX_HOSTS:,} hosts")
         except ValueError as error:
@@ -141,7 +142,10 @@ def _parse_line(line: str) -> Iterator[tuple[str, int]]:
         pattern, colon, number = entry.partition(":")
         if colon and default is not None:
             raise ValueError("the number of slots is given twice")
-        slots = _parse_number(number) if colon else 1 if default is None else default
+        if colon:
+            slots = _parse_number(number)
+        else:
+            slots = 1 if default is None else default
         yield from ((name, slots) for name in _expand(pattern))
 
 

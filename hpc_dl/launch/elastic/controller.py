@@ -339,7 +339,7 @@ class ElasticSupervisor:
         """End the job when a rank has finished the script, or when all ranks are lost."""
         roster, workers = self._roster, self._roster.view.workers
         # If a rank has aborted the job, its exit code is still to come.
-        is_ending = roster.end_reason and self._running.keys() & roster.admitted - roster.finished
+        is_ending = roster.end_reason and self._running.keys() & (roster.admitted - roster.finished)
         if self._code is not None or is_ending:
             return
         if roster.finished & roster.admitted - self._retired.keys():

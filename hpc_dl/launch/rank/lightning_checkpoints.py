@@ -74,7 +74,11 @@ def retire(folder: Path, with_unmarked: bool) -> None:
     for number, (path, author) in _find(folder).items():
         if _is_closed(path):
             continue
-        if with_unmarked if author is None else may_continue(path, author, this_run()):
+        if author is None:
+            should_retire = with_unmarked
+        else:
+            should_retire = may_continue(path, author, this_run())
+        if should_retire:
             with suppress(FileNotFoundError):
                 path.replace(folder / f"used_requeue_{number}.ckpt")
             _mark(folder, number).unlink(missing_ok=True)

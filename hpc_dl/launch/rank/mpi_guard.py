@@ -31,7 +31,8 @@ def check(size: int) -> None:
         module = sys.modules.get(name)
         if module is None or module.__name__ != name:  # The script may have made it an alias.
             continue
-        if module.Is_initialized() if name == "mpi4py.MPI" else module.is_initialized():
+        is_started = module.Is_initialized() if name == "mpi4py.MPI" else module.is_initialized()
+        if is_started:
             raise LaunchError(
                 f"{size} ranks were started, but {name} sees a world of 1: {NO_MPIRUN_REMEDY}"
             )

@@ -64,7 +64,8 @@ def run(arguments: Sequence[str]) -> None:
         reason = f"[Errno {error.errno}] {error.strerror}"
         raise ExitWithMessage(f"can't open file {path!r}: {reason}", 2) from None
     is_compiled = path.endswith(".pyc") or source.startswith(MAGIC_NUMBER)
-    loader = (SourcelessFileLoader if is_compiled else SourceFileLoader)("__main__", path)
+    loader_class = SourcelessFileLoader if is_compiled else SourceFileLoader
+    loader = loader_class("__main__", path)
     vars(main).update(__loader__=loader, __file__=path, __cached__=None)
     code = loader.get_code("__main__") if is_compiled else compile(source, path, "exec")
     assert code is not None

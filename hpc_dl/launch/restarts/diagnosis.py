@@ -474,7 +474,10 @@ def _classify_unfinished(facts: Facts) -> Ending:
     if code is None:
         return stopped("reached its time limit before it had saved")
     if failure is not None and failure.cause != OUT_OF_MEMORY:
-        code = HUNG if failure.cause == HANG else 1 if code in (0, 128 + signal.SIGTERM) else code
+        if failure.cause == HANG:
+            code = HUNG
+        elif code in (0, 128 + signal.SIGTERM):
+            code = 1
         return Ending(FAILED, code, failure.message, failure.cause, failure.rank, failure.node)
     if facts.lost_nodes or word == "unfit":
         lost = "lost " + ", ".join(facts.lost_nodes)

@@ -172,6 +172,9 @@ def parse(line: str) -> SlurmJob:
     if "ArrayTaskId" in fields:
         name = f"{fields['ArrayJobId']}_{fields['ArrayTaskId']}"
     nodes = fields.get("NodeList", "")
+    total = int(code)
+    if not total and number not in ("", "0"):
+        total = 128 + int(number)
     return SlurmJob(
         name,
         fields["JobState"].split(",")[0],
@@ -180,7 +183,7 @@ def parse(line: str) -> SlurmJob:
         "" if nodes == "(null)" else nodes,
         _seconds(fields.get("RunTime", "")),
         _seconds(fields.get("TimeLimit", "")) or float("inf"),
-        int(code) or (128 + int(number) if number not in ("", "0") else 0),
+        total,
     )
 
 
@@ -201,7 +204,9 @@ def _from_accounts(number: str, where: tuple[str, ...]) -> list[SlurmJob]:
     for line in shown.splitlines():
         name, state, code, ran, nodes = line.split("|")
         status, _, number = code.partition(":")
-        total = int(status) or (128 + int(number) if int(number or 0) else 0)
+        total = int(status)
+        if not total and int(number or 0):
+            total = 128 + int(number)
         found.append(SlurmJob(name, state.split()[0], nodes=nodes, ran=float(ran), code=total))
     return found
 

@@ -58,8 +58,9 @@ def retire(run: Path, warn: Callable[[str], object] = lambda text: None) -> None
 
 
 def _load(run: Path) -> manifest.Snapshot:
-    is_mirrored = (run / FOLDER / earlier_runs.KEEPER).exists()
-    return (earlier_runs.MirroredSnapshot if is_mirrored else manifest.Snapshot)(str(run / FOLDER))
+    if (run / FOLDER / earlier_runs.KEEPER).exists():
+        return earlier_runs.MirroredSnapshot(str(run / FOLDER))
+    return manifest.Snapshot(str(run / FOLDER))
 
 
 def describe_changes(run: Path) -> str:

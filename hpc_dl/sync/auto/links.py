@@ -40,12 +40,14 @@ class Links(NamedTuple):
         )
         # Variable-length collectives exchange their sizes first.
         telling = rounds(nodes) * self.latency
+        cross = found.cross
+        if cross:
+            cross = self._replace(bandwidth=self.bandwidth / per_node).network(nodes, 1)
         return found._replace(
             alltoall=found.alltoall._replace(start=found.alltoall.start + telling),
             allgather=found.allgather._replace(start=found.allgather.start + telling),
             agreement=telling,
-            cross=found.cross
-            and self._replace(bandwidth=self.bandwidth / per_node).network(nodes, 1),
+            cross=cross,
         )
 
 
@@ -67,7 +69,8 @@ def measure_links(comm: Communicator, device: Any = None) -> Links:
         # Only the first node is measured. Horovod would register each node's process set on all
         # ranks, and visit all sets in every cycle for the rest of the job.
         is_first = comm.cross_rank == 0 and comm.cross_size == nodes
-        node = comm if nodes == 1 else comm.split(0 if is_first else None)
+        color = 0 if is_first else None
+        node = comm if nodes == 1 else comm.split(color)
         if node is not None:
             # By the bytes of the buffer; see ``network_of_link``.
             per_node, node_rate = node.size, _seconds_per_byte(node, device)

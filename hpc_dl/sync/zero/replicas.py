@@ -169,8 +169,9 @@ def exchange_rows(
     holders: dict[int, dict[int, int]] = {}
     for distance in range(size):
         their_updates, ranks, *parts = everyone[(comm.rank + distance) % size]
-        for part in parts if their_updates == updates >= 0 else ():
-            holders.setdefault(ranks, {}).setdefault(part, distance)
+        if their_updates == updates and updates >= 0:
+            for part in parts:
+                holders.setdefault(ranks, {}).setdefault(part, distance)
     divisions = {ranks: divide(ranks) for ranks in holders}
 
     def locate(number: int, first: int) -> Iterator[tuple[int, int]]:
@@ -260,7 +261,8 @@ class Replicas:
 
     def count_update(self) -> None:
         """Count an optimizer step, in which every rank updates the partitions that it holds."""
-        self.updates += self.updates >= 0
+        if self.updates >= 0:  # An invalid state stays invalid.
+            self.updates += 1
 
     @property
     def ranks(self) -> int:

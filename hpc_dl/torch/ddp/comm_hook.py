@@ -69,11 +69,12 @@ def states_of_copies(states: Sequence[Saved], shards: Shards | None) -> list[Sav
         shards: None if every rank holds the full model.
     """
     own = "" if shards is None else shards.digest
-    return [
-        {name: state for name, state in saved.items() if name != _MARK}
-        for saved in states
-        if (saved[_MARK]["digest"].tobytes().hex() if _MARK in saved else "") == own
-    ]
+    matching = []
+    for saved in states:
+        digest = saved[_MARK]["digest"].tobytes().hex() if _MARK in saved else ""
+        if digest == own:
+            matching.append({name: state for name, state in saved.items() if name != _MARK})
+    return matching
 
 
 log = logging.getLogger("hpc_dl.compress")

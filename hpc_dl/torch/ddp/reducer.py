@@ -86,22 +86,19 @@ class DdpBucket:
         self._places = _places(parameters)
         self._whole = None if on_host and device.type != "cpu" else _most(plan, parameters)
         layout = plan.layout if self._whole is None else self._in_place(plan.layout, self._whole)
-        buffers: list[Any] = [
-            np.empty(0, bucket.dtype)  # DDP's bucket replaces it in every step.
-            if number == self._whole
-            else group.comm.allocate(bucket.nbytes).view(bucket.dtype)[: bucket.size]
-            if on_host
-            else device_buffer(device, bucket)
-            for number, bucket in enumerate(layout.buckets)
-        ]
+        buffers: list[Any] = []
+        for number, bucket in enumerate(layout.buckets):
+            if number == self._whole:  # DDP's bucket replaces it in every step.
+                buffers.append(np.empty(0, bucket.dtype))
+            elif on_host:
+                buffers.append(group.comm.allocate(bucket.nbytes).view(bucket.dtype)[: bucket.size])
+            else:
+                buffers.append(device_buffer(device, bucket))
         self._call = CallSignature("reduce", self.name, op=Op.AVERAGE.value)
         self._compression = compression
-        self.reducer = Reducer(
-            group.comm,
-            layout,
-            Op.AVERAGE,
-            buffers=buffers,
-            compression=BucketCompression(
+        bucket_compression = None
+        if compressors:
+            bucket_compression = BucketCompression(
                 group.comm,
                 layout,
                 plan.schemes,
@@ -109,8 +106,12 @@ class DdpBucket:
                 seed=policy.seed,
                 device=None if on_host else device,
             )
-            if compressors
-            else None,
+        self.reducer = Reducer(
+            group.comm,
+            layout,
+            Op.AVERAGE,
+            buffers=buffers,
+            compression=bucket_compression,
             dense_bytes=sum(p.nbytes for p in parameters),
         )
         self._copied = [

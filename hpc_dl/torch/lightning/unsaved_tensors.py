@@ -204,7 +204,10 @@ class CarriedGradients:
         result = original(optimizer, *args, **kwargs)
         for p in _parameters(optimizer) if self._watched else ():
             if p in self._watched:
-                (self._release if _is_cleared(p.grad) else self._report)(p)
+                if _is_cleared(p.grad):
+                    self._release(p)
+                else:
+                    self._report(p)
         return result
 
     def _report(self, p: torch.Tensor) -> None:

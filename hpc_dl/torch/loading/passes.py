@@ -81,7 +81,8 @@ class Pass:
     def __iter__(self) -> Iterator[Any]:
         for batch in self.batches:
             self.has_failed = isinstance(batch, FailedBatch)
-            self.yielded += not self.has_failed
+            if not self.has_failed:
+                self.yielded += 1
             yield batch
 
     def go_on(self) -> None:
@@ -134,7 +135,8 @@ class Passes:
             outer = None
         last = self._last_pass()
         has_trained = last is not None and last.has_steps
-        trained = outer or (last if self.epoch is not None and has_trained else None)
+        inner = last if self.epoch is not None and has_trained else None
+        trained = outer or inner
         if trained is None and self.epoch is None:
             between_epochs()
         undo = source.bookmark()

@@ -90,8 +90,11 @@ def split_model(
             f"ranks of a pipeline, but the model has only {len(plan.blocks)} blocks; use "
             "schedule='1f1b', or a shorter pipeline"
         )
-    starts = [0] if is_whole else plan.choose(stages if split is None else split, even=True)
-    found = find_schedule("1f1b") if is_whole else found
+    if is_whole:
+        starts = [0]
+        found = find_schedule("1f1b")
+    else:
+        starts = plan.choose(stages if split is None else split, even=True)
     check_stages(found, len(starts), mesh.pipeline_size)
     return ModelSplit(
         model, plan, StageLayout(mesh, found, starts, 1), device or torch.device("cpu")

@@ -58,7 +58,9 @@ def unwrap(model: nn.Module) -> tuple[nn.Module, dict[str, Compiler]]:
                     )
                 return visit(name, module)
         for key, child in list(module._modules.items()):
-            plain = child if child is None else visit(f"{name}.{key}" if name else key, child)
+            if child is None:
+                continue
+            plain = visit(f"{name}.{key}" if name else key, child)
             if plain is not child:
                 module._modules[key] = plain
         return module

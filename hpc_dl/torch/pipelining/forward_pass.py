@@ -574,8 +574,10 @@ class Delivered(dict[int, torch.Tensor]):
 
     def __init__(self, layer: str, reseed: Callable[[], None]):
         super().__init__()
-        self.layer, self.reseed = layer, reseed
-        """The first layer of the stage, and the function that selects its random numbers."""
+        self.layer = layer
+        """The first layer of the stage."""
+        self.reseed = reseed
+        """The function that selects the stage's random numbers."""
         self.replaced: list[Any] = []
         """The fake tensors, kept alive so that their ids are not reused."""
 

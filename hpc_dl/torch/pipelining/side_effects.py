@@ -97,7 +97,10 @@ class _Saved(NamedTuple):
                 holder[key] = x
         else:
             holder.clear()
-            (holder.update if isinstance(holder, set) else holder.extend)(contents)
+            if isinstance(holder, set):
+                holder.update(contents)
+            else:
+                holder.extend(contents)
 
 
 def _contents(holder: Any) -> Any:
@@ -337,8 +340,10 @@ class _Stored(NamedTuple):
             holder.assign(value)
         elif isinstance(holder, dict):
             holder[self.key] = value
+        elif isinstance(holder, set):
+            holder.add(value)
         else:
-            (holder.add if isinstance(holder, set) else holder.append)(value)
+            holder.append(value)
 
 
 def _metadata(tree: Any) -> str:

@@ -448,10 +448,14 @@ def _describe(x: Any) -> str:
 
 def user_hooks(modules: Iterable[torch.nn.Module], before: bool = True) -> Hooks:
     """Return the script's forward hooks on modules, and with ``before`` also its pre-hooks."""
+    tables: list[dict[int, Any]] = []
+    for module in modules:
+        tables.append(module._forward_hooks)
+        if before:
+            tables.append(module._forward_pre_hooks)
     return [
         (hooks, key, hook)
-        for module in modules
-        for hooks in (module._forward_hooks, module._forward_pre_hooks)[: 1 + before]
+        for hooks in tables
         for key, hook in hooks.items()
         if (getattr(getattr(hook, "func", hook), "__module__", None) or "").partition(".")[0]
         not in ("torch", "transformers", "peft", "hpc_dl")

@@ -161,7 +161,7 @@ class _Chain(Program):
             if stage:
                 leaves, spec = tree_flatten(received.note)
                 tensors = iter(received.tensors)
-                value = tree_unflatten([y and next(tensors) for y in leaves], spec)
+                value = tree_unflatten([next(tensors) if y else y for y in leaves], spec)
             for member in members[self._bounds[stage] : self._bounds[stage + 1]]:
                 assert member is not None
                 value = member(value)

@@ -92,7 +92,8 @@ def check_owner(output_dir: Path, only_loads: bool = False) -> None:
                     log.warning("continuing from %s, which was saved by %s", newest.parent, author)
             else:
                 refusal = describe_refusal(output_dir, author, this)
-    if refusal := hvd.broadcast_object(refusal):
+    refusal = hvd.broadcast_object(refusal)
+    if refusal:
         raise CheckpointError(refusal)
 
 

@@ -337,7 +337,10 @@ def set_sampler_states(loader: Any, encoded: Any) -> None:
     states: Mapping[str, Any] = _decode(encoded)
     for path, x in _stateful(loader):
         if path in states:
-            (x.set_state if isinstance(x, torch.Generator) else x.load_state_dict)(states[path])
+            if isinstance(x, torch.Generator):
+                x.set_state(states[path])
+            else:
+                x.load_state_dict(states[path])
 
 
 def opaque_samplers(loader: Any) -> list[str]:

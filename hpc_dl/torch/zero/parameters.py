@@ -190,7 +190,10 @@ class ShardedParameters:
         whole = range(len(parameters)) if self.scope is Scope.TENSORS else ()
         on_host = any(is_host_device(p.device) for p in parameters)
         shapes = [tuple(p.shape) for p in parameters]
-        divided = (divide if on_host else divide_evenly)(shapes, ranks, whole)
+        if on_host:
+            divided = divide(shapes, ranks, whole)
+        else:
+            divided = divide_evenly(shapes, ranks, whole)
         return dict(zip(parameters, divided, strict=True))
 
     def _cut(self, rows: Mapping[torch.Tensor, Sequence[RowShard]]) -> None:

@@ -374,10 +374,13 @@ class InPlaceExchange:
                 continue
             if own is not None and self._before != 1.0:
                 own = own * self._before
-            if is_first and own is None:
-                total.zero_()
+            if is_first:
+                if own is None:
+                    total.zero_()
+                else:
+                    total.copy_(own)
             elif own is not None:
-                (total.copy_ if is_first else total.add_)(own)
+                total.add_(own)
             if is_last and self._after != 1.0:
                 total.mul_(self._after)
 
@@ -495,7 +498,10 @@ class BufferedExchange:
         out = empty_like(buffer.own[: sum(sizes)])
         ring.reduce(buffer, layout, [out], self._after)
         for result, part, is_added in zip(results, as_tensor(out).split(sizes), adds, strict=True):
-            (result.add_ if is_added else result.copy_)(part.view(result.shape))
+            if is_added:
+                result.add_(part.view(result.shape))
+            else:
+                result.copy_(part.view(result.shape))
 
 
 def _runs(sent: Mapping[torch.Tensor, torch.dtype]) -> Iterator[tuple[list[torch.Tensor], int]]:

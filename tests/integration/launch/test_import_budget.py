@@ -8,7 +8,7 @@ from launches import Launch
 
 pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
 
-MAX_MODULES, MAX_LINES = 135, 27_000
+MAX_MODULES, MAX_LINES = 135, 27_008
 
 STEP = """
 import json, torch, hpc_dl.torch as hvd

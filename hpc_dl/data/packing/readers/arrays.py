@@ -707,7 +707,9 @@ def _decoded(value: Any) -> Any:
 def _found(shape: tuple[int, ...], dtype: np.dtype[Any], ragged: bool) -> Found:
     """Return the column type for samples of this shape and element type."""
     if dtype.kind in "SUOT":
-        return Found("json" if shape else "array" if ragged else "text")
+        if shape:
+            return Found("json")
+        return Found("array" if ragged else "text")
     if shape or dtype.kind == "c" or dtype.names or (dtype.kind == "f" and dtype.itemsize > 8):
         return Found("array")
     if dtype.kind in "biuf":

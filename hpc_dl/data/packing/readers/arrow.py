@@ -351,7 +351,10 @@ def _saved_files(files: Sequence[str]) -> dict[str, str | None]:
         splits = listed(os.path.join(parent, "dataset_dict.json"), "splits") or ()
         usual = SPLITS.get(split.lower(), split)
         unique = sum(SPLITS.get(each.lower(), each) == usual for each in splits) == 1
-        kept[path] = (usual if unique else split) if split in splits else None
+        if split in splits:
+            kept[path] = usual if unique else split
+        else:
+            kept[path] = None
     return kept
 
 

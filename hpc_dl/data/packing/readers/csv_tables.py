@@ -85,7 +85,9 @@ def cell_kind(cell: str) -> str:
         return "boolean" if cell.lower() in _BOOLEANS else "missing"
     point, comma = parse_number(cell, "."), parse_number(cell, ",")
     if point is None and comma is None:
-        return "code" if _CODE.fullmatch(cell) else "unit" if _has_unit(cell) else "text"
+        if _CODE.fullmatch(cell):
+            return "code"
+        return "unit" if _has_unit(cell) else "text"
     if point is None or comma is None:
         return "." if comma is None else ","
     if "." in cell or "," in cell:
@@ -125,8 +127,10 @@ class Survey:
             kind = cell_kind(cell)
             if kind not in self.examples or line < self.examples[kind][0]:
                 self.examples[kind] = line, cell[:60]
-            self.cells += kind not in ("empty", "missing")
-            self.texts += kind in ("text", "code")
+            if kind not in ("empty", "missing"):
+                self.cells += 1
+            if kind in ("text", "code"):
+                self.texts += 1
             if kind in (".", ",", "?.", "?,", "float"):
                 self.fractional |= {m for m in ".," if isinstance(parse_number(cell, m), float)}
 
@@ -136,7 +140,9 @@ class Survey:
         kinds = self.examples.keys() - {"empty", "missing"}
         if kinds & {"text", "code", "unit"} or ("boolean" in kinds and len(kinds) > 1):
             return "text"
-        return "boolean" if "boolean" in kinds else "number" if kinds else "empty"
+        if "boolean" in kinds:
+            return "boolean"
+        return "number" if kinds else "empty"
 
 
 def parser(kind: str, decimal: str) -> Callable[[str], Any]:
@@ -241,7 +247,8 @@ def read_records(
     def lines(text: io.TextIOWrapper) -> Iterator[str]:
         nonlocal offset, line, size
         while found := text.readline(limit + 1):
-            if (size := size + len(found)) > limit:
+            size += len(found)
+            if size > limit:
                 raise DataError(too_large(f"{layout.path}, line {first}", None, options))
             line += 1
             try:
@@ -374,9 +381,12 @@ def _encoding(path: str, options: PackOptions) -> tuple[str, int]:
         while head and head.isascii() and b"\0" not in head:
             # This may read the whole file, so an endless line must be refused here.
             if b"\n" in head or b"\r" in head:
-                line, unbroken = line + (head.count(b"\n") or head.count(b"\r")), 0
-            elif (unbroken := unbroken + len(head)) > options.max_sample_size:
-                raise DataError(too_large(f"{path}, line {line}", None, options))
+                line += head.count(b"\n") or head.count(b"\r")
+                unbroken = 0
+            else:
+                unbroken += len(head)
+                if unbroken > options.max_sample_size:
+                    raise DataError(too_large(f"{path}, line {line}", None, options))
             head = file.read(1 << 20)
         sample = (head + file.read(4096)).lstrip(bytes(range(128)))[:4096].decode(errors="replace")
     if not sample.startswith("\ufffd") or sample[:1].encode() in head:

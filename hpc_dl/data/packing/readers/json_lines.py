@@ -90,7 +90,8 @@ def parse_line(line: str, where: str) -> dict[str, Any] | Skipped | None:
     """Return the object on a line of JSON Lines; None if it is blank."""
     try:
         # Concatenated files have byte order marks inside, and \x1a ends a DOS file.
-        if not (line := line.strip().strip("\ufeff\x1a")):
+        line = line.strip().strip("\ufeff\x1a")
+        if not line:
             return None
         values = json.loads(line, strict=False)
     except json.JSONDecodeError as error:
@@ -109,7 +110,8 @@ def _load(span: Span) -> list[Any]:
     try:
         for piece, _ in read_span(span, by_line=False):
             pieces.append(piece)
-            if (size := size + len(piece)) >= LONGEST_LINE:
+            size += len(piece)
+            if size >= LONGEST_LINE:
                 raise too_long(f"the JSON document {span.path}")
         text = "".join(pieces).rstrip("\x1a \t\n")
         pieces.clear()
@@ -222,7 +224,7 @@ def _chunks(files: Sequence[str], options: PackOptions) -> Iterator[Chunk]:
     for path in files:
         spans = list(spans_of(path, options.encoding, options.part_bytes))
         size = file_state(path)[0]
-        whole = spans and spans[0]._replace(end=size, whole=True, last=True)
+        whole = spans[0]._replace(end=size, whole=True, last=True) if spans else None
         if not whole or not _is_document(whole):
             yield from (Chunk(path, LinesReader(span), span.bytes) for span in spans)
             continue
