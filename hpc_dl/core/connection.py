@@ -46,6 +46,7 @@ class AuthenticatedListener:
         secret: The job's secret.
         serve: Called with each connection, which is closed when the call returns.
         timeout: Seconds allowed for a handshake, by default ``HANDSHAKE_TIMEOUT``.
+        node: See `authenticate`.
     """
 
     def __init__(
@@ -54,8 +55,10 @@ class AuthenticatedListener:
         secret: str,
         serve: Callable[[socket.socket], object],
         timeout: float | None = None,
+        node: str = "",
     ):
         self._secret = secret.encode()
+        self._node = node
         self._serve = serve
         self._timeout = timeout
         self._socket = close_after_fork(socket.create_server((host, 0), backlog=_BACKLOG))
@@ -92,7 +95,9 @@ class AuthenticatedListener:
     def _handle(self, link: socket.socket) -> None:
         try:
             try:
-                authenticate(link, self._secret, caller=False, timeout=self._timeout)
+                authenticate(
+                    link, self._secret, caller=False, timeout=self._timeout, node=self._node
+                )
             finally:
                 self._handshakes.release()
             with self._lock:
@@ -107,15 +112,15 @@ class AuthenticatedListener:
             shut_down(link)
 
 
-def connect(host: str, port: int, secret: bytes) -> socket.socket:
-    """Open an authenticated connection to an ``AuthenticatedListener``.
+def connect(host: str, port: int, secret: bytes, node: str = "") -> socket.socket:
+    """Open an authenticated connection to an ``AuthenticatedListener`` with the same ``node``.
 
     Raises:
         OSError: No process that knows the secret listens there.
     """
     link = close_after_fork(socket.create_connection((host, port), HANDSHAKE_TIMEOUT))
     try:
-        authenticate(link, secret, caller=True)
+        authenticate(link, secret, caller=True, node=node)
     except OSError:
         link.close()
         raise
@@ -139,7 +144,7 @@ def connect_to_first(addresses: str, secret: str) -> socket.socket:
 
 
 def authenticate(
-    link: socket.socket, secret: bytes, caller: bool, timeout: float | None = None
+    link: socket.socket, secret: bytes, caller: bool, timeout: float | None = None, node: str = ""
 ) -> None:
     """Run the mutual handshake. The secret is never sent: each side signs the other's nonce.
 
@@ -150,6 +155,8 @@ def authenticate(
         caller: Whether this side opened the connection. The role is signed too, so that a
             signature cannot be reflected back to its author.
         timeout: Seconds allowed for the handshake, by default ``HANDSHAKE_TIMEOUT``.
+        node: The name of the listener's node, if both sides know it. It is signed in place of the
+            IP address, which NAT may translate.
 
     Raises:
         ConnectionError: The peer does not know the secret, or closed the connection.
@@ -160,7 +167,7 @@ def authenticate(
     link.settimeout(timeout)
     link.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     host, port, *_ = link.getpeername() if caller else link.getsockname()
-    secret = hmac.digest(secret, f"listener {host}:{port}".encode(), "sha256")
+    secret = hmac.digest(secret, f"listener {node or host}:{port}".encode(), "sha256")
     nonce = secrets.token_bytes(_NONCE_BYTES)
     link.sendall(nonce)
     link.sendall(_sign(secret, receive_bytes(link, _NONCE_BYTES, deadline), caller))

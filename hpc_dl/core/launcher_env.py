@@ -303,8 +303,11 @@ def is_one_step(size: int) -> bool:
     if launcher is None or launcher.size != size:
         return False
     if launcher.name in _AGENTS:
-        tasks = os.environ.get("SLURM_STEP_NUM_TASKS", "1")
-        return os.environ.get(_AGENTS[launcher.name]) in ("1", tasks)
+        agents = os.environ.get(_AGENTS[launcher.name])
+        # In a restart, an agent of another step may take the place of one that has failed.
+        may_restart = os.environ.get("TORCHELASTIC_MAX_RESTARTS", "0") != "0"
+        is_fixed = agents == os.environ.get("SLURM_STEP_NUM_TASKS", "1") and not may_restart
+        return agents == "1" or is_fixed
     return _is_srun(launcher, os.environ)
 
 

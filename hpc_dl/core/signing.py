@@ -68,13 +68,23 @@ def job_key(size: int | None = None) -> bytes:
     """
     if _adopted is not None and size in (None, _adopted.size):
         return _adopted.key
-    return drawn_key(size or find_place().size or int(os.environ.get(EXPECTED_SIZE, 0)))
+    return drawn_key(size or _launched_size())
+
+
+def _launched_size() -> int:
+    return find_place().size or int(os.environ.get(EXPECTED_SIZE, 0))
 
 
 def adopt_key(key: bytes, size: int) -> None:
     """Make ``key`` the job's key, once all of its ``size`` ranks have it. It may be empty."""
     global _adopted
     _adopted = _Adopted(key, size)
+
+
+def keep_key() -> None:
+    """Adopt the launcher's key if none was adopted, so that a script may change its environment."""
+    if _adopted is None:
+        adopt_key(job_key(), _launched_size())
 
 
 def broadcast_key(rank: int, size: int, broadcast: Callable[[memoryview], object]) -> None:

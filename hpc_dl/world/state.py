@@ -20,6 +20,7 @@ from hpc_dl.comm.protocol import stays_alone
 from hpc_dl.core.dynamo import inlined
 from hpc_dl.core.launcher_env import mark_rank, runs_as_horovod
 from hpc_dl.core.lazy import is_instance
+from hpc_dl.core.signing import keep_key
 from hpc_dl.core.stopping.shutdown import at_clean_exit
 from hpc_dl.errors import Interrupted, NotInitializedError, OptionError
 from hpc_dl.world.group import Group
@@ -137,6 +138,7 @@ def start(comm: CommunicatorLike, framework: str | None) -> World:
     if (running := _running()) is not None:
         return running
     communicator, choice = _communicator(comm, framework)
+    keep_key()
     show_log()
     _watch_for_stalls(communicator)
     world = World(communicator, choice, framework)

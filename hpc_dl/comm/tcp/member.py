@@ -115,7 +115,11 @@ class Member:
         self._on_evicted = _end_process if on_evicted is None else on_evicted
         self._link = _connect_to_roster(address, secret)
         host = self._link.getsockname()[0]
-        self.connections = PeerConnections(host, secret, lambda peer: self._send({"cut": peer}))
+        self._node = node or node_name()
+        # The roster advertises the address at which it sees this member, which need not be `host`.
+        self.connections = PeerConnections(
+            host, secret, lambda peer: self._send({"cut": peer}), self._node
+        )
         self._sending, self._change = threading.Lock(), threading.Condition()
         self._detector, self._closed = FailureDetector(), False
         self._heartbeat_interval = HEARTBEAT_SECONDS
@@ -132,7 +136,6 @@ class Member:
         """The value that this member contributes to each rendezvous after it has left, if any."""
         self.steps = 0
         """Completed training steps, for the launcher's reports. Callers may set a better value."""
-        self._node = node or node_name()
         self._neighbors: list[int] = []
         """The members on this node, including this one, in ascending order."""
         self._last_rendezvous = 0

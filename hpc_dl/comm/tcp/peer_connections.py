@@ -34,9 +34,14 @@ class PeerConnections:
         host: The address at which other members reach this one.
         secret: The job's secret.
         on_unreachable: Called with the number of a member that a message did not reach.
+        node: This member's `Peer.node`. If all members give theirs, the handshakes cover it instead
+            of the IP address, so the others may reach ``host`` through NAT.
     """
 
-    def __init__(self, host: str, secret: str, on_unreachable: Callable[[int], object]):
+    def __init__(
+        self, host: str, secret: str, on_unreachable: Callable[[int], object], node: str = ""
+    ):
+        self._signs_nodes = bool(node)
         self._secret, self._on_unreachable = secret.encode(), on_unreachable
         self.peers: dict[int, Peer] = {}
         """The current members, by number. Messages to any other member are dropped."""
@@ -48,7 +53,7 @@ class PeerConnections:
         """The mailboxes of closed groups, whose late messages are dropped."""
         self._lock = threading.Lock()
         self._closed = False
-        self._listener = AuthenticatedListener(host, secret, self._receive)
+        self._listener = AuthenticatedListener(host, secret, self._receive, node=node)
         self.port = self._listener.port
 
     def update(self, peers: dict[int, Peer]) -> None:
@@ -147,8 +152,9 @@ class PeerConnections:
         failure: only the roster decides whether a silent member is lost.
         """
         deadline = time.monotonic() + connection.HANDSHAKE_TIMEOUT
+        node = peer.node if self._signs_nodes else ""
         try:
-            link = connection.connect(peer.host, peer.port, self._secret)
+            link = connection.connect(peer.host, peer.port, self._secret, node)
         except OSError as error:
             if isinstance(error, TimeoutError) or time.monotonic() > deadline:
                 return None

@@ -8,11 +8,15 @@ import subprocess
 import sys
 import threading
 from collections import Counter
-from contextlib import suppress
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
+import numpy as np
 import pytest
 
+from hpc_dl import world
+from hpc_dl.comm.tcp.member import Member
+from hpc_dl.comm.tcp.roster import Peer, Roster
 from hpc_dl.core import connection, key_file, signing
 from hpc_dl.core.key_file import SECRET_FILE, find_key
 from hpc_dl.core.launcher_env import (
@@ -126,11 +130,15 @@ def by_mpirun(size):
     return {"OMPI_COMM_WORLD_RANK": 0, "OMPI_COMM_WORLD_SIZE": size}
 
 
+RESTARTS = {"TORCHELASTIC_MAX_RESTARTS": 3}
 #: Ways to start a world of 8: the variables, and whether the supervisor's key and the IDs count.
 STARTS = {
     "srun": (by_srun(8), True, True),
     "srun with PMI": (by_srun(8) | {"PMI_RANK": 0, "PMI_SIZE": 8}, True, True),
     "srun torchrun": (by_srun(2) | by_torchrun(2), True, True),
+    # After a restart, an agent of another step may have replaced one of these.
+    "srun torchrun --max-restarts": (by_srun(2) | by_torchrun(2) | RESTARTS, False, False),
+    "one agent with restarts": (by_torchrun(1) | RESTARTS, True, True),
     "one agent": (by_torchrun(1), True, True),
     "mpirun": (by_mpirun(8), True, False),
     "mpirun, whose daemons are a step of 8": (by_mpirun(8) | by_srun(8), True, False),
@@ -167,31 +175,62 @@ def test_the_key_of_a_launch_is_not_that_of_a_larger_world(monkeypatch):
     assert bytes(dumps([1])) == pickle.dumps([1])
 
 
-def test_a_handshake_holds_only_for_the_listener_that_was_called():
-    served = threading.Semaphore(0)
-    listener = connection.AuthenticatedListener("127.0.0.1", "secret", lambda _: served.release())
+def test_a_script_may_remove_the_variables_after_init(monkeypatch):
+    monkeypatch.setenv(ROSTER_SECRET, "drawn")
+    world.init_framework("serial")
+    try:
+        sent = dumps([1])
+        monkeypatch.delenv(ROSTER_SECRET)
+        assert dumps([1]) == sent != pickle.dumps([1])
+    finally:
+        world.shutdown()
+
+
+@contextmanager
+def forwarding(source, port):
+    """Forward one connection from an address to a port of 127.0.0.1, and yield that address."""
 
     def copy(source, dest):
         with suppress(OSError):
             while data := source.recv(64):
                 dest.sendall(data)
+        connection.shut_down(dest)
 
     def forward():
-        with relay.accept()[0] as near, socket.create_connection(address) as far:
+        with relay.accept()[0] as near, socket.create_connection(("127.0.0.1", port)) as far:
             threading.Thread(target=copy, args=(near, far), daemon=True).start()
             copy(far, near)
 
-    address = "127.0.0.1", listener.port
-    with socket.create_server(("127.0.0.1", 0)) as relay:
-        thread = threading.Thread(target=forward, daemon=True)
-        thread.start()
-        with pytest.raises(ConnectionError, match="forwarded"):
-            connection.connect(*relay.getsockname(), b"secret")
-        thread.join(60)
+    with socket.create_server(source) as relay:
+        threading.Thread(target=forward, daemon=True).start()
+        yield relay.getsockname()
+
+
+def test_a_handshake_holds_only_for_the_listener_that_was_called():
+    served = threading.Semaphore(0)
+    listener = connection.AuthenticatedListener("127.0.0.1", "secret", lambda _: served.release())
+    with (
+        forwarding(("127.0.0.1", 0), listener.port) as address,
+        pytest.raises(ConnectionError, match="forwarded"),
+    ):
+        connection.connect(*address, b"secret")
     assert not served.acquire(blocking=False)
-    with connection.connect(*address, b"secret"):
+    with connection.connect("127.0.0.1", listener.port, b"secret"):
         assert served.acquire(timeout=60)
     listener.close()
+
+
+@pytest.mark.parametrize("change", ["host", "port", "node"])
+def test_a_member_is_reached_through_nat_but_not_in_place_of_another(change):
+    """The roster advertises the address at which it sees a member, such as a cloud's public one."""
+    with closing(Roster(1)) as roster:
+        member = Member(roster.address, roster.secret, 0, lambda reason: None, node="n0")
+        own = member.connections.peers[0]
+        source = ("127.77.0.1", 0 if change == "port" else own.port)
+        with forwarding(source, own.port) as address:
+            member.connections.update({1: Peer(*address, "n1" if change == "node" else "n0")})
+            assert member.connections.try_send(1, "label", 0, 0, np.zeros(1)) == (change == "host")
+        member.leave()
 
 
 def test_only_loads_and_its_two_readers_of_tensors_unpickle():
