@@ -20,8 +20,10 @@ from hpc_dl.torch.loading.seeds import RandomStates, derive_seed, seeded
 
 #: The items that are drawn at a time.
 _CHUNK = 1 << 16
-#: A sampler up to this length is drawn at once, so its ``len`` may be an estimate.
+#: An epoch up to this length stays in memory. A longer one is drawn as it proceeds.
 MOST_STORED = 1 << 24
+#: The items of a sampler are counted, so its ``len`` may be an estimate, unless it exceeds this.
+MOST_COUNTED = 1 << 28
 
 #: Consecutive items of an epoch: an array if all are integers, and otherwise a list.
 _Chunk = Any
@@ -54,17 +56,29 @@ class Draw:
         self._rest = self._begin()
         self._chunks = list(islice(self._rest, 1))
         is_long = sum(map(len, self._chunks)) >= _CHUNK
-        is_long = is_long and (is_uniform or type(sampler) is range or len(sampler) > MOST_STORED)
-        if not is_long:
-            self._chunks += self._rest
+        if is_long and (is_uniform or type(sampler) is range or _is_too_long_to_count(sampler)):
+            self.length = len(sampler)
+        else:
+            self.length = self._count()
         self._starts = list(accumulate(map(len, self._chunks), initial=0))
         """The place of each chunk that is in memory, and that of the next one."""
-        self.length = len(sampler) if is_long else self._starts[-1]
         digest = hashlib.blake2b(digest_size=8)
         for chunk in self._chunks:
             digest.update(repr(chunk).encode() if isinstance(chunk, list) else chunk.tobytes())
         self.digest = digest.hexdigest()
         """The hash of the epoch, or of the beginning of a long one."""
+
+    def _count(self) -> int:
+        """Draw the rest of the epoch, keep it unless it is too long, and return its length."""
+        length = sum(map(len, self._chunks))
+        for chunk in self._rest:
+            length += len(chunk)
+            if length <= MOST_STORED:
+                self._chunks.append(chunk)
+        if length > MOST_STORED:
+            self._rest = self._begin()
+            self._chunks = [next(self._rest)]
+        return length
 
     def keys(self, places: Sequence[int]) -> list[Any]:
         """Return the items at some places. In a long epoch, going back means drawing it again."""
@@ -90,10 +104,17 @@ class Draw:
         if end == start or end > self.length or (end == self.length and any(map(len, self._rest))):
             raise OptionError(
                 f"the {self._name} has the length {self.length}, but yields another number of "
-                f"items. The length of a sampler with over {MOST_STORED} items must be exact"
+                f"items. The length of a sampler with over {MOST_COUNTED} items must be exact"
             )
         self._chunks = [chunk]
         self._starts = [start, end]
+
+
+def _is_too_long_to_count(sampler: Any) -> bool:
+    try:
+        return len(sampler) > MOST_COUNTED
+    except Exception:  # Samplers of unknown length raise all kinds of errors.
+        return False
 
 
 def _chunks_of(sampler: Any, seed: bytes, epoch: int) -> Iterator[_Chunk]:

@@ -343,10 +343,19 @@ def test_an_epoch_that_is_drawn_in_chunks_has_the_order_of_0_5_0(make, length, m
     assert not warnings()
 
 
-@pytest.mark.parametrize("items", [40, 48, 70])
-def test_the_length_of_a_long_sampler_must_be_exact(items, monkeypatch):
+@pytest.mark.parametrize("items", [20, 48, 70])
+@pytest.mark.parametrize("length", [lambda _: 64, lambda _: 25, lambda _: len(iter(()))])
+def test_the_length_of_a_sampler_may_be_an_estimate_or_fail(items, length, monkeypatch):
     monkeypatch.setattr(draws, "_CHUNK", 16)
     monkeypatch.setattr(draws, "MOST_STORED", 30)
+    monkeypatch.setattr(Cheap, "__len__", length)
+    assert flat(Loader(range(100), sampler=Cheap(items))) == list(range(items))
+
+
+@pytest.mark.parametrize("items", [40, 48, 70])
+def test_the_length_of_a_sampler_that_is_too_long_to_count_must_be_exact(items, monkeypatch):
+    monkeypatch.setattr(draws, "_CHUNK", 16)
+    monkeypatch.setattr(draws, "MOST_COUNTED", 30)
     monkeypatch.setattr(Cheap, "__len__", lambda _: 64)
     with pytest.raises(OptionError, match="must be exact"):
         list(Loader(range(100), sampler=Cheap(items)))
