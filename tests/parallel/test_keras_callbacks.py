@@ -209,6 +209,35 @@ def test_weights_that_callbacks_restore_are_those_of_the_first_rank(rows):
     assert furthest(net.get_weights(), model(seed=0).get_weights()) == 0
 
 
+def test_a_loop_of_the_script_may_call_the_callbacks(rows):
+    net = model()
+    net.compile(hvd.DistributedOptimizer(keras.optimizers.SGD(0.1)), "mse")
+    callbacks = keras.callbacks.CallbackList([hvd.callbacks.MetricAverageCallback()], model=net)
+    callbacks.on_train_begin()
+    callbacks.on_train_batch_begin(0)
+    callbacks.on_train_batch_end(0, net.train_on_batch(*shard(0, rows), return_dict=True))
+    callbacks.on_train_end()
+    assert int(net.optimizer.iterations) == 1
+
+
+def test_a_training_function_of_the_script_may_take_several_batches(rows):
+    if keras.backend.backend() != "tensorflow":
+        pytest.skip("only there does the function read the iterator")
+    import tensorflow as tf
+
+    net = model()
+    net.compile(hvd.DistributedOptimizer(keras.optimizers.SGD(0.1)), "mse")
+
+    def make_train_function(force=False):
+        net.train_function = lambda batches: [net.train_step(next(batches)) for _ in "ab"][-1]
+
+    net.make_train_function = make_train_function
+    callbacks = [hvd.callbacks.MetricAverageCallback()]
+    data = tf.data.Dataset.from_tensors(tuple(shard(0, rows))).repeat()
+    net.fit(data, steps_per_epoch=2, shuffle=False, verbose=0, callbacks=callbacks)
+    assert int(net.optimizer.iterations) == 4
+
+
 def test_different_numbers_of_batches_are_an_error_before_the_first(rows):
     if hvd.size() == 1:
         pytest.skip("one rank cannot differ from itself")

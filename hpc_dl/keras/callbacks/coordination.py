@@ -112,6 +112,16 @@ def add_coordinator(model: Any, of_all_ranks: bool = False) -> "FitCoordinator |
     return known[0] if known else None
 
 
+def _has_usual_train_function(model: Any) -> bool:
+    """Return whether Keras has made the model's training function.
+
+    A script's own may take any number of batches, and ``train_on_batch`` makes one only on demand.
+    """
+    make = getattr(model.make_train_function, "__func__", None)
+    is_usual = make is keras_of(model).Model.make_train_function
+    return is_usual and getattr(model, "train_function", None) is not None
+
+
 class FitCoordinator(Callback):
     """Runs after all other callbacks, and makes the ranks agree on their decisions.
 
@@ -200,7 +210,8 @@ class FitCoordinator(Callback):
         """Note the digest of the first batch."""
         if self._compares_batches and self._first_batch is None:
             self._first_batch = 0
-            observe_next_batch(self._model, self._note_first_batch)
+            if _has_usual_train_function(self._model):
+                observe_next_batch(self._model, self._note_first_batch)
 
     def _note_first_batch(self, batch: Any) -> None:
         self._first_batch = digest_as_number(batch)
