@@ -199,11 +199,14 @@ def watch_files(callback: Callable[[FileEvent], None]) -> None:
     _file_callbacks.append(callback)
 
 
-def watch_loads(callback: Callable[[FileEvent], None]) -> None:
+def watch_loads(callback: Callable[[FileEvent], None], in_any_way: bool = False) -> None:
     """Like `watch_files`, but only sure to report the checkpoints that known functions load.
 
-    It adds no audit hook, and leaves the trainers alone, which may be half imported by now.
+    It leaves the trainers alone, which may be half imported by now. Only with ``in_any_way`` does
+    it add the audit hook, which also reports the files that Python code opens.
     """
+    if in_any_way:
+        _add_audit_hook()
     for hook in (_hook_serialization, _hook_safe_open):
         hook.install()
     for hook, functions in zip(_checkpoint_hooks, _CHECKPOINT_FUNCTIONS.values(), strict=True):

@@ -60,12 +60,20 @@ def prepare() -> None:
     lightning.check_lightnings_checkpoints()  # `fit` chooses one before it creates the group.
     if STARTED_BEFORE in os.environ:
         instrumentation.watch_loads(_note_load)
+        if find_place().rank == 0:  # Only this rank is guarded, and may read the run's records.
+            from hpc_dl.launch.rank import resume_guard
+
+            resume_guard.watch_for_resume(os.environ, _note_checkpoint)
 
 
 def _note_load(event: instrumentation.FileEvent) -> None:
-    is_load = ATTACH in os.environ and event.action == "read" and event.is_checkpoint
-    if is_load and next(_loads) < _MAX_LOADS:
-        os.environ[_LOADED] = max(event.path, os.environ.get(_LOADED, ""), key=_modified)
+    if event.action == "read" and event.is_checkpoint and next(_loads) < _MAX_LOADS:
+        _note_checkpoint(event.path)
+
+
+def _note_checkpoint(path: str) -> None:
+    if ATTACH in os.environ:
+        os.environ[_LOADED] = max(path, os.environ.get(_LOADED, ""), key=_modified)
 
 
 def _modified(path: str) -> float:

@@ -13,14 +13,21 @@ import re
 import shlex
 import sys
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
 
 from hpc_dl.core import run_files
 from hpc_dl.core.json_lines import append_line, parse_object, read_log
 from hpc_dl.core.launcher_env import MIRROR, STARTED_BEFORE, WORKER_PROCESS, real_path
-from hpc_dl.health.instrumentation import FileEvent, observed, watch_files, watch_keras, watch_steps
+from hpc_dl.health.instrumentation import (
+    FileEvent,
+    observed,
+    watch_files,
+    watch_keras,
+    watch_loads,
+    watch_steps,
+)
 from hpc_dl.health.settings import run_directory
 from hpc_dl.launch.protocol import ExitWithMessage
 
@@ -66,6 +73,23 @@ def install(
         staged_writes.install(environ)
 
 
+def watch_for_resume(environ: Mapping[str, str], note: Callable[[str], None]) -> None:
+    """Pass ``note`` the first file of an earlier start that this process reads; refuse nothing.
+
+    A process that becomes a rank only later can then give that file to `install`.
+    """
+    run = run_directory(environ)
+    if run is None:
+        return
+    guard = ResumeGuard(run, is_submitted=False, is_strict=True)
+
+    def observe(event: FileEvent) -> None:
+        if guard.note_access(event):
+            note(event.path)
+
+    watch_loads(observe, in_any_way=True)
+
+
 def note_finished_training(environ: Mapping[str, str]) -> None:
     """Record that the checkpoints so far belong to a training that need not be resumed."""
     if (run := run_directory(environ)) is not None and (run / FILE).exists():
@@ -106,19 +130,26 @@ class ResumeGuard:
         Raises:
             ExitWithMessage: It would destroy a checkpoint of a run that has not been resumed.
         """
+        self.note_access(event)
         if event.action == "read":
-            # What a script reads after its own first save is no longer a resume.
-            if self._unread and not self._has_warned and self._is_earlier_state(event):
-                self._unread = {}
             return
-        if self._unread:
-            self._written.add(event.path)
-            if real_path(event.path) in self._unread and not self._has_started_ranks():
-                self._refuse(event)
+        if self._unread and real_path(event.path) in self._unread and not self._has_started_ranks():
+            self._refuse(event)
         is_checkpoint = event.is_checkpoint or event.source in self._recorded
         is_checkpoint = is_checkpoint or _MANIFEST.fullmatch(event.path) is not None
         if event.action != "remove" and is_checkpoint and _has_trained():
             self._note_save(event.path)
+
+    def note_access(self, event: FileEvent) -> bool:
+        """Follow a file operation without judging it, and return whether it is the resume."""
+        if not self._unread:
+            return False
+        if event.action != "read":
+            self._written.add(event.path)
+        # What a script reads after its own first save is no longer a resume.
+        elif not self._has_warned and self._is_earlier_state(event):
+            self._unread = {}
+        return not self._unread
 
     def _has_started_ranks(self) -> bool:
         """Return whether this is a worker whose ranks, as of ``mp.spawn``, have their own guard."""
