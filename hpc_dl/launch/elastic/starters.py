@@ -241,8 +241,12 @@ def _start_over_ssh(
         command = [sys.executable, "-P", "-c", _UNPACK, *command]
     script = "".join(_EXPORT.format(shlex.quote(f"{n}={value}")) for n, value in plain.items())
     remote = f"cd {shlex.quote(os.getcwd())} && exec {shlex.join([*_READ_VARIABLES, *command])}"
+    words = ssh_command(host, remote)
+    if os.path.basename(words[0]) == "ssh":
+        # A terminal would echo the variables, and would not pass on the end of stdin.
+        words = [word for word in words if word not in ("-t", "-tt")]
     process = subprocess.Popen(
-        ssh_command(host, remote),
+        words,
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,

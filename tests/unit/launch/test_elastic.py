@@ -23,7 +23,13 @@ from hpc_dl.launch.elastic.controller import ElasticSupervisor
 from hpc_dl.launch.elastic.discovery import HostDiscovery
 from hpc_dl.launch.elastic.size_changes import read_size_changes
 from hpc_dl.launch.elastic.slots import ElasticPlan, SlotPool, parse_limits
-from hpc_dl.launch.elastic.starters import JobProcesses, Location, SshStarter, StartedProcess
+from hpc_dl.launch.elastic.starters import (
+    JobProcesses,
+    Location,
+    SshStarter,
+    StartedProcess,
+    _start_over_ssh,
+)
 from hpc_dl.launch.restarts.ending import HUNG
 from hpc_dl.launch.slurm.members import ADDED, SlurmNodes
 
@@ -211,6 +217,17 @@ def test_the_nodes_of_a_slurm_job_stay_while_slurm_does_not_know_it(
         assert nodes.hosts == {"a": 2}
     assert nodes.job_of["c"] == "9"  # a rank may just be started there
     assert len(said) == 1
+
+
+def test_ssh_forces_no_terminal_on_a_rank(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It would echo the variables, and the rank would wait forever for their end."""
+    ssh = tmp_path / "ssh"
+    ssh.write_text('#!/bin/sh\necho "$1 $2 $3"')
+    ssh.chmod(0o755)
+    monkeypatch.setenv("HPC_DL_SSH", f"{ssh} -tt -p 2222")
+    with _start_over_ssh("node1", ["true"], {}) as process:
+        assert process.stdout is not None
+        assert process.stdout.read() == b"-p 2222 node1\n"
 
 
 def test_a_host_that_refuses_at_once_does_not_end_the_launcher(
