@@ -52,6 +52,7 @@ try:
 except Exception as error:
     print(0, *str(error).split())
 """
+_BROKEN_MPIRUN = "does not work"
 
 
 @click.command("doctor")
@@ -342,10 +343,14 @@ def _find_mpirun() -> Mpirun | Finding:
     try:
         return find_mpirun()
     except HpcDlError as error:
-        if isinstance(error, MissingComponentError) and not os.environ.get(MPIRUN_VARIABLE):
+        is_chosen = bool(os.environ.get(MPIRUN_VARIABLE))
+        if isinstance(error, MissingComponentError) and not is_chosen:
             remedy = "only `hpc-dl launch --hosts`, and scripts that call MPI or Horovod, need it"
             return Finding("mpirun", "not found", "absent", remedy)  # as on Cray systems
-        return Finding("mpirun", "does not work", "broken", str(error))
+        if shutil.which("srun") and not is_chosen:  # Slurm has an mpiexec of its own, for one.
+            remedy = f"srun does not need it, but `hpc-dl launch` and `rehearse` do: {error}"
+            return Finding("mpirun", _BROKEN_MPIRUN, "absent", remedy)
+        return Finding("mpirun", _BROKEN_MPIRUN, "broken", str(error))
 
 
 def _mpirun_finding(mpirun: Mpirun) -> Finding:
@@ -431,7 +436,7 @@ def _check_horovod_and_allreduce(
         yield Finding("Horovod", f"{state.version}, compiled for {built or 'no framework'}")
     for problem in state.problems:
         yield Finding("Horovod", problem, "broken", "hpc-dl horovod build")
-    if isinstance(mpirun, Finding) and mpirun.state == "broken":
+    if isinstance(mpirun, Finding) and mpirun.value == _BROKEN_MPIRUN:
         return
     yield check_allreduce("auto", frameworks[0].name if frameworks else None)
     for name, framework in state.frameworks.items():

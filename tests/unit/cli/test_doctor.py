@@ -123,8 +123,12 @@ def test_a_broken_mpirun(monkeypatch: pytest.MonkeyPatch) -> None:
         raise LaunchError("`mpirun --version` failed")
 
     monkeypatch.setattr(doctor, "find_mpirun", fail)
-    monkeypatch.setattr(doctor.shutil, "which", lambda _: "/usr/bin/srun")
+    monkeypatch.setattr(doctor.shutil, "which", lambda _: None)
     assert "--version" in broken()["mpirun"].remedy
+    # Slurm has an mpiexec of its own, and its jobs need none.
+    monkeypatch.setattr(doctor.shutil, "which", lambda _: "/usr/bin/srun")
+    assert broken() == {}
+    assert "--version" in named("mpirun")[0].remedy
     assert not any("auto" in finding.name for finding in run_checks())
 
 
