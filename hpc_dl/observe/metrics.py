@@ -241,7 +241,9 @@ def steps_over_epochs(steps: Iterable[int]) -> list[int]:
     found, earlier, last = list[int](), 0, 0
     for step in steps:
         if step < last:
-            earlier += last + (step == 0)
+            earlier += last
+            if step == 0:  # The steps are counted from 0.
+                earlier += 1
         found.append(earlier + step)
         last = step
     return found

@@ -113,7 +113,9 @@ class Reporter:
         done = self._step + 1 if step is None else _count("step", step)
         is_first = not self._has_reported
         # The first report has no speed. If the step count drops, as in a new epoch, count one step.
-        steps = (done - self._step if done >= self._step else 1) if self._has_reported else 0
+        steps = 0
+        if self._has_reported:
+            steps = done - self._step if done >= self._step else 1
         self._step, self._has_reported = done, True
         if self._rank == 0 and self.recorder is None and time.monotonic() >= self._next_attempt:
             self._set_up()
@@ -165,8 +167,10 @@ class ReportRecorder:
         self._progress = StepProgress(make_console())
         self._begin = begin
         self._position: RunPositionWriter | None = None
-        self._step, self._stride = 0, 1
-        """The last step, and how many there were between the last two reports."""
+        self._step = 0
+        """The last step."""
+        self._stride = 1
+        """The number of steps between the last two reports."""
         self._steps: int | None = None
         self._epoch: int | None = None
         self._epoch_begin = 0
