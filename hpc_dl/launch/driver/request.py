@@ -83,7 +83,8 @@ READER_TIMEOUT = 2.0
 _FINAL_CODES = (0, 2, os.EX_TEMPFAIL)
 #: The communicators that survive rank failures. "" and "auto" select one of them.
 _ELASTIC_COMMUNICATORS = ("", "auto", "tcp", "torch")
-#: The maximum backoff between restarts, in seconds. A failed host may need minutes to recover.
+#: The range of the backoff between restarts, in seconds. A failed host may need minutes to recover.
+FIRST_PAUSE = 1.0
 LONGEST_PAUSE = 60.0
 #: A job with at most this many ranks prints every line of every rank.
 MAX_UNMERGED_RANKS = 16
@@ -439,7 +440,8 @@ def launch_with_restarts(
     """Run a request like `launch`, and restart it after failures.
 
     A script with a Checkpointer resumes from its last checkpoint. After a hang or a device error,
-    the hosts are checked, and those at fault are left out.
+    the hosts are checked, and those at fault are left out. A start that has saved is followed by
+    the next one at once; otherwise, the pause between them doubles each time.
 
     Args:
         request: The script and its options.
@@ -458,7 +460,8 @@ def launch_with_restarts(
         err.flush()
 
     environ = {**os.environ, **request.environment}
-    pause, unsaved = 1.0, 0
+    pause = FIRST_PAUSE
+    unsaved = 0
     for start in itertools.count(1):
         began, evidence = time.time_ns(), Evidence(run_directory(environ))
         result = launch(request, out, err)
@@ -469,7 +472,9 @@ def launch_with_restarts(
         failure = result.failure or Failure(cause, result.message.partition("\n")[0])
         limit, is_final = restarts, result.is_final
         faulty: dict[str, str] = {}
-        if failure.cause in (HANG, DEVICE_ERROR) and not is_final:
+        may_recover = failure.cause in (HANG, DEVICE_ERROR) and not is_final
+        saved = None
+        if may_recover:
             limit = max(restarts, recoveries)
             failure = locate(failure, request.hosts, bool(request.elastic))
             if not request.discover:  # Its program decides which hosts are usable.
@@ -506,7 +511,13 @@ def launch_with_restarts(
             report(action)
         if ends:
             return result
-        time.sleep(pause)
-        pause = min(LONGEST_PAUSE, 2 * pause)
+        if not may_recover:  # The search can take seconds, so a job that ends skips it.
+            saved = evidence.has_progress(began)
+        # The backoff outlasts an outage, and a start that has saved shows that there was none.
+        if saved:
+            pause = FIRST_PAUSE
+        else:
+            time.sleep(pause)
+            pause = min(LONGEST_PAUSE, 2 * pause)
         request = replace(request, environment={**request.environment, STARTED_BEFORE: "1"})
     raise AssertionError("count() does not end")
