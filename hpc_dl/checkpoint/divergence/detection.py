@@ -53,6 +53,9 @@ _NEAR_ZERO = 1e-3
 #: Stands for a missing number in a maximum over the ranks.
 _ABSENT = -float(2**53)
 
+#: Receives the address of each torch tensor in host memory, right after a scan has read it.
+OnRead = Callable[[int], None]
+
 
 @dataclass(frozen=True)
 class DivergencePolicy:
@@ -238,7 +241,7 @@ class Scan:
     stream and copied to pinned memory, so later updates of the parameters do not affect them.
     """
 
-    def __init__(self, plan: ScanPlan):
+    def __init__(self, plan: ScanPlan, on_read: OnRead | None = None):
         self._findings: list[NonFiniteParameter] = []
         self._copies: list[tuple[list[tuple[str, bool]], HostCopy]] = []
         self._tf_sums: list[tuple[tuple[str, bool], Any]] = []
@@ -249,6 +252,8 @@ class Scan:
                 self._tf_sums.append(((name, trainable), total))
             elif not _is_finite(values):
                 self._findings.append(NonFiniteParameter(name, trainable, _has_nan(values)))
+            elif on_read is not None and hasattr(values, "data_ptr"):
+                on_read(values.data_ptr())
         for names, tensors in plan.fused.values():
             torch = sys.modules["torch"]
             with torch.no_grad():
@@ -491,12 +496,16 @@ class DivergenceMonitor:
         while self._pending and self._pending[0][1].is_ready:
             self._evaluate(*self._pending.popleft())
 
-    def check(self, step: int) -> Divergence | None:
-        """Scan this rank's parameters now, and wait for the result."""
-        if (scan := self._scan(blocking=True)) is not None:
-            self._pending.append((step, scan))
+    def catch_up(self) -> None:
+        """Evaluate the steps so far, waiting for the device if necessary."""
         while self._pending:
             self._evaluate(*self._pending.popleft())
+
+    def check(self, step: int, on_read: OnRead | None = None) -> Divergence | None:
+        """Scan this rank's parameters now, and wait for the result."""
+        if (scan := self._scan(blocking=True, on_read=on_read)) is not None:
+            self._pending.append((step, scan))
+        self.catch_up()
         return self.local
 
     @property
@@ -542,13 +551,13 @@ class DivergenceMonitor:
         self._plan = None if fingerprint is None else (fingerprint, plan)
         return plan
 
-    def _scan(self, blocking: bool) -> Scan | None:
+    def _scan(self, blocking: bool, on_read: OnRead | None = None) -> Scan | None:
         try:
             if (plan := self._plan_scan(blocking)) is None:
                 return None
             if not blocking and plan.seconds > NEGLIGIBLE_SECONDS:
                 self._next_scan = time.monotonic() + plan.seconds / SCAN_OVERHEAD
-            return Scan(plan)
+            return Scan(plan, on_read)
         except (RuntimeError, TypeError, ValueError) as error:
             # Raising on one rank would leave the others waiting in a save.
             if not self._has_failed:

@@ -25,7 +25,7 @@ from hpc_dl.checkpoint.format.tensors import (
     type_of,
 )
 from hpc_dl.checkpoint.format.tree import Flat
-from hpc_dl.core.arrays import gpu_module, host_view, is_device_tensor, torch_view
+from hpc_dl.core.arrays import gpu_module, host_view, is_bfloat16, is_device_tensor, torch_view
 from hpc_dl.core.arrays.convert import is_keras_variable
 from hpc_dl.core.arrays.layout import ALIGNMENT
 from hpc_dl.errors import CheckpointError
@@ -36,6 +36,9 @@ _WORDS_PER_SUM = 1 << 14
 _WORDS_PER_KERNEL = 1 << 22
 #: Pinned memory is allocated in multiples of this many bytes, a power of two.
 _PINNED_UNIT = 1 << 16
+#: For a smaller tensor, neither threads nor the cache make up for the cost of the calls.
+_LARGE_BYTES = 1 << 18
+_TORCH_FLOATS = (np.float16, np.float32, np.float64)
 
 
 class DeviceTensor:
@@ -250,6 +253,8 @@ class HostBuffer:
 
     def __init__(self) -> None:
         self._memory = np.empty(0, np.uint8)
+        self._pending: dict[int, list[tuple[Array, Array]]] = {}
+        """The targets and sources of the copies that `begin` has left, by the source's address."""
 
     @property
     def nbytes(self) -> int:
@@ -262,6 +267,11 @@ class HostBuffer:
 
     def copy(self, flat: Flat) -> Flat:
         """Copy all tensors; the result holds arrays in this memory until the next call."""
+        return self.finish(self.begin(flat))
+
+    def begin(self, flat: Flat) -> Flat:
+        """Like `copy`, but large host tensors are copied only by `copy_early` or `finish`."""
+        self._pending.clear()
         sources = {path: memory_of(tensor) for path, tensor in flat.tensors.items()}
         self._allocate_for(sources.values())
         arrays: dict[str, Array] = {}
@@ -272,12 +282,26 @@ class HostBuffer:
             target = target.reshape(source.shape)
             if is_device_tensor(source):
                 torch_view(target).copy_(source, non_blocking=True)
-            else:
+            elif nbytes < _LARGE_BYTES:
                 np.copyto(target, source)
+            else:
+                self._pending.setdefault(source.ctypes.data, []).append((target, source))
             arrays[path] = target
             offset += _aligned(nbytes)
         _wait_for_devices(sources.values())
         return flat._replace(tensors=arrays)
+
+    def copy_early(self, address: int) -> None:
+        """Copy the tensors that start at an address, because they are in the CPU's cache now."""
+        for target, source in self._pending.get(address, ()):
+            _copy_on_host(target, source)
+        self._pending.pop(address, None)  # After an error, `finish` tries again.
+
+    def finish(self, begun: Flat) -> Flat:
+        """Make the remaining copies, and return the result of `begin`, which is now complete."""
+        for address in list(self._pending):
+            self.copy_early(address)
+        return begun
 
     def _allocate_for(self, sources: Iterable[Any]) -> None:
         sources = list(sources)
@@ -314,6 +338,19 @@ def split_by_memory(tensors: Mapping[str, Any]) -> tuple[dict[str, Array], dict[
     sources = {path: memory_of(tensor) for path, tensor in tensors.items()}
     on_device = {path: x for path, x in sources.items() if is_device_tensor(x)}
     return {path: x for path, x in sources.items() if path not in on_device}, on_device
+
+
+def _copy_on_host(target: Array, source: Array) -> None:
+    """Copy an array, with torch's threads if there are several: NumPy uses only one core."""
+    torch = sys.modules.get("torch")
+    has_threads = torch is not None and torch.get_num_threads() > 1
+    is_float = source.dtype in _TORCH_FLOATS or is_bfloat16(source.dtype)
+    # torch has neither read-only tensors nor negative strides.
+    is_viewable = source.flags.writeable and source.flags.aligned and min(source.strides) >= 0
+    if has_threads and is_float and is_viewable:
+        torch_view(target).copy_(torch_view(source))
+    else:
+        np.copyto(target, source)
 
 
 def _dtype(source: Any) -> np.dtype[Any]:

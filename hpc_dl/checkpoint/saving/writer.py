@@ -13,7 +13,7 @@ from collections.abc import Callable, Container
 from contextlib import suppress
 from typing import Any
 
-from hpc_dl.checkpoint.divergence.detection import DivergenceMonitor
+from hpc_dl.checkpoint.divergence.detection import DivergenceMonitor, OnRead
 from hpc_dl.checkpoint.format.tree import Flat, flatten
 from hpc_dl.checkpoint.saving.save import Destination, Retention, SaveResult
 from hpc_dl.checkpoint.saving.snapshot import (
@@ -119,9 +119,14 @@ class Writer:
             return
         start = time.monotonic()
         destination, transfer = self.destination, Transfer(self._pinned.copy)
-        divergence, retention = self._check(step), self._current_retention()
+        if self._monitor is not None:
+            self._monitor.catch_up()  # The state includes what the monitor has learned.
         review = self._review()
-        copy = _defer_error(lambda: self._snapshot(state(), transfer))
+        begun = _defer_error(lambda: self._snapshot(state(), transfer))
+        # Each parameter is copied right after its scan, so it is read from memory only once.
+        divergence = self._check(step, self._buffer.copy_early)
+        copy = _defer_error(lambda: self._buffer.finish(begun()))
+        retention = self._current_retention()
         self.stall_seconds, self._has_reserved = time.monotonic() - start, True
 
         def write() -> None:
@@ -139,8 +144,8 @@ class Writer:
             transfer.serve()
             self.stall_seconds = time.monotonic() - start
 
-    def _check(self, step: int) -> Divergence | None:
-        return None if self._monitor is None else self._monitor.check(step)
+    def _check(self, step: int, on_read: OnRead | None = None) -> Divergence | None:
+        return None if self._monitor is None else self._monitor.check(step, on_read)
 
     def _current_retention(self) -> Retention:
         """Return the retention; a checkpoint that may contain a spike displaces no other."""
@@ -150,11 +155,14 @@ class Writer:
         return self._retention
 
     def _snapshot(self, state: Any, transfer: Transfer | None) -> Flat:
-        """Flatten a state for saving; with ``transfer``, for saving in the background."""
+        """Flatten a state for saving; with ``transfer``, for saving in the background.
+
+        The host buffer must then be finished before training continues.
+        """
         flat = flatten(state)
         on_host, on_device = split_by_memory(flat.tensors)
         if transfer is not None:
-            on_host = self._buffer.copy(Flat(None, on_host)).tensors
+            on_host = self._buffer.begin(Flat(None, on_host)).tensors
             transfer.is_needed = bool(on_device)
         wrapped = wrap_device_tensors(on_device, transfer, self.destination.ranks.size > 1)
         both = {**on_host, **wrapped}
