@@ -331,6 +331,12 @@ class GradientSynchronizer:
             )
         self._unhooked = [p for _, p in self.named if p not in self._step.passes]
         self._hook_parameters()
+        trained = [p for _, p in self.named if p.is_cpu and p.requires_grad]
+        nbytes = sum(p.numel() * p.element_size() for p in trained)
+        if nbytes > 8 << 20:  # A smaller model takes too few page faults to change malloc for.
+            from hpc_dl.core.heap import keep_free_heap
+
+            keep_free_heap(nbytes)
 
     @property
     def reduction(self) -> GradientReduction | None:
