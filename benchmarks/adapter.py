@@ -1,14 +1,14 @@
 """Benchmark training steps with hpc_dl.torch, plain horovod.torch and DDP over Gloo.
 
-    python benchmarks/adapter.py [--ranks 2] [--rounds 9] [--models digits,resnet50,small-layers]
+    python benchmarks/adapter.py [--ranks 2] [--rounds 5] [--models digits,resnet50,small-layers]
                                  [--families horovod,mpi,gloo]
 
 The models are on GPUs if there are any; use ``--families horovod`` there.
 
-In each round, every peer in turn starts its library, warms up, trains a few timed steps, and shuts
-the library down. Drift in the machine's speed therefore affects all peers equally, and none pays
-for another's threads. hpc_dl has its defaults, DDP its fastest options, and Horovod several cycle
-times, with and without ``groups``.
+In each round, every peer in turn warms up and trains at least ten timed steps, so drift in the
+machine's speed affects all peers equally. Each turn is a new job, because a heap that an earlier
+turn has used hides page faults. hpc_dl has its defaults, DDP its fastest options, and Horovod
+several cycle times, with and without ``groups``.
 
 ``alone`` is the plain optimizer without any reduction, which is the lower bound. ``small-layers``
 has 300 layers of 16 x 16, and measures the cost per parameter rather than per byte. The cost of the
@@ -16,14 +16,15 @@ replica guard is measured separately.
 """
 
 import argparse
-import copy
-import gc
+import json
 import os
+import resource
 import sys
 import tempfile
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
@@ -41,12 +42,20 @@ class Size(NamedTuple):
     steps: int
 
 
+class Turn(NamedTuple):
+    """The means of a step in one job."""
+
+    seconds: float
+    page_faults: float
+
+
 SIZES = {
-    "digits": Size((1, 8, 8), 10, 32, 20),
-    "resnet50": Size((3, 32, 32), 10, 16, 2),
-    "small-layers": Size((16,), 16, 8, 5),
+    "digits": Size((1, 8, 8), 10, 32, 50),
+    "resnet50": Size((3, 32, 32), 10, 16, 10),
+    "small-layers": Size((16,), 16, 8, 20),
 }
 ALONE = "alone"
+GUARD = "replica guard"
 DDP = "DDP over gloo"
 OURS = {"hpc_dl over mpi": "mpi", "hpc_dl over horovod": "horovod"}
 #: Horovod's cycle time in milliseconds, and its ``groups``. The first entry has its defaults.
@@ -57,8 +66,8 @@ HOROVOD = {
     "horovod.torch, one group, 0.1 ms": (0.1, 1),
 }
 FAMILIES = {"mpi": ["hpc_dl over mpi"], "horovod": ["hpc_dl over horovod", *HOROVOD], "gloo": [DDP]}
-#: DDP and hpc_dl lay their buckets out again after the first step.
-WARM_UP_STEPS = 2
+#: DDP and hpc_dl lay their buckets out again after the first step, and the heap then settles.
+WARM_UP_STEPS = 3
 
 
 def model_of(name: str) -> torch.nn.Module:
@@ -108,8 +117,8 @@ def distributed(
         yield model, optimizer
 
 
-def step_seconds(model: torch.nn.Module, optimizer: torch.optim.Optimizer, size: Size) -> float:
-    """Return the mean time of a step after the warm-up."""
+def time_steps(model: torch.nn.Module, optimizer: torch.optim.Optimizer, size: Size) -> Turn:
+    """Measure the steps that follow the warm-up."""
     from mpi4py import MPI
 
     device = next(model.parameters()).device
@@ -124,11 +133,13 @@ def step_seconds(model: torch.nn.Module, optimizer: torch.optim.Optimizer, size:
         torch.get_device_module(device).synchronize()
         MPI.COMM_WORLD.Barrier()
 
-    gc.collect()  # Otherwise a timed step might free the previous peer's model.
     train(WARM_UP_STEPS)
+    faults = -resource.getrusage(resource.RUSAGE_SELF).ru_minflt
     start = time.perf_counter()
     train(size.steps)
-    return (time.perf_counter() - start) / size.steps
+    seconds = time.perf_counter() - start
+    faults += resource.getrusage(resource.RUSAGE_SELF).ru_minflt
+    return Turn(seconds / size.steps, faults / size.steps)
 
 
 def guard_seconds(model: torch.nn.Module, repeats: int) -> float:
@@ -148,8 +159,9 @@ def guard_seconds(model: torch.nn.Module, repeats: int) -> float:
     return float(np.median(taken))
 
 
-def table(title: str, seconds: dict[str, list[float]]) -> Results:
+def table(title: str, turns: dict[str, list[Turn]]) -> Results:
     """Compare each peer with DDP and with Horovod's fastest setting, round by round."""
+    seconds = {peer: [turn.seconds for turn in taken] for peer, taken in turns.items()}
     references = []
     if "horovod.torch" in seconds:
         references.append(min(HOROVOD, key=lambda peer: np.median(seconds[peer])))
@@ -158,62 +170,80 @@ def table(title: str, seconds: dict[str, list[float]]) -> Results:
     rows = []
     for peer, taken in seconds.items():
         low, middle, high = np.percentile(taken, [25, 50, 75]) * 1e3
-        row = [peer, f"{middle:.1f} ({low:.1f}-{high:.1f})"]
+        faults = np.median([turn.page_faults for turn in turns[peer]])
+        row = [peer, f"{middle:.1f} ({low:.1f}-{high:.1f})", f"{faults:,.0f}"]
         for other in references:
             low, middle, high = np.percentile(np.divide(taken, seconds[other]), [25, 50, 75])
             row.append(f"{middle:.2f} ({low:.2f}-{high:.2f})")
         rows.append(row)
-    return Results(title, ("peer", "ms/step", *(f"/ {other}" for other in references)), rows)
+    columns = ("peer", "ms/step", "page faults/step", *(f"/ {other}" for other in references))
+    return Results(title, columns, rows)
 
 
 def rank_main(options: argparse.Namespace) -> None:
-    """Measure on this rank; rank 0 prints the results."""
+    """Measure one turn on this rank; rank 0 writes the result."""
+    from mpi4py import MPI
+
     torch.set_num_threads(1)
-    peers = [ALONE]
-    for family in options.families.split(","):
-        peers += FAMILIES[family]
-    for name in options.models.split(","):
-        initial = model_of(name)
-        with hpc_dl_over("mpi") as hvd:
-            rank = hvd.rank()
-            guard = guard_seconds(initial, options.rounds)
-            initial.to(hvd.device())
-        gc.freeze()  # This keeps the collections between the turns short.
-        seconds: dict[str, list[float]] = {peer: [] for peer in peers}
-        for number in range(options.rounds):
-            store = f"{options.folder}/{name}-{number}"
-            shift = number % len(peers)
-            for peer in peers[shift:] + peers[:shift]:
-                with distributed(peer, copy.deepcopy(initial), store) as (model, optimizer):
-                    seconds[peer].append(step_seconds(model, optimizer, SIZES[name]))
-        if rank == 0:
-            show(table(f"{name} on {options.ranks} ranks: medians (quartiles)", seconds))
-            print(f"one check of the replica guard takes {guard * 1e3:.1f} ms", flush=True)
+    model = model_of(options.models)
+    if torch.cuda.is_available():
+        local_rank = MPI.COMM_WORLD.Split_type(MPI.COMM_TYPE_SHARED).rank
+        torch.cuda.set_device(local_rank % torch.cuda.device_count())
+        model.cuda()
+    if options.peer == GUARD:
+        with hpc_dl_over("mpi"):
+            turn = Turn(guard_seconds(model.cpu(), options.rounds), 0.0)
+    else:
+        with distributed(options.peer, model, f"{options.folder}/store") as (wrapped, optimizer):
+            turn = time_steps(wrapped, optimizer, SIZES[options.models])
+    if MPI.COMM_WORLD.rank == 0:
+        Path(options.folder, "turn.json").write_text(json.dumps(turn))
+
+
+def take_turn(peer: str, model: str, options: argparse.Namespace) -> Turn:
+    """Run one peer on one model in a new job."""
+    from hpc_dl.launch.driver.request import Request, launch
+
+    with tempfile.TemporaryDirectory() as folder:
+        turn = ["--peer", peer, "--models", model, "--folder", folder]
+        request = Request(
+            script=__file__,
+            arguments=[*turn, "--rounds", str(options.rounds)],
+            ranks=options.ranks,
+            timeout=600,
+            # One thread, because each rank has one core on a fully occupied node.
+            environment={"OMP_NUM_THREADS": "1", **YIELD},
+        )
+        if code := launch(request, sys.stdout.buffer, sys.stderr.buffer).code:
+            sys.exit(code)
+        return Turn(*json.loads(Path(folder, "turn.json").read_text()))
 
 
 def main() -> None:
-    """Launch the ranks."""
+    """Let the peers take turns, and print a table for each model."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--ranks", type=int, default=2)
-    parser.add_argument("--rounds", "--repeats", type=int, default=9)
+    parser.add_argument("--rounds", "--repeats", type=int, default=5)
     parser.add_argument("--models", default=",".join(SIZES))
     parser.add_argument("--families", default=",".join(FAMILIES))
-    parser.add_argument("--folder", help=argparse.SUPPRESS)
+    for hidden in ("--peer", "--folder"):
+        parser.add_argument(hidden, help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.folder:
         rank_main(options)
         return
-    from hpc_dl.launch.driver.request import Request, launch
-
-    with tempfile.TemporaryDirectory() as folder:
-        request = Request(
-            script=__file__,
-            arguments=[*sys.argv[1:], "--folder", folder],
-            ranks=options.ranks,
-            # One thread, because each rank has one core on a fully occupied node.
-            environment={"OMP_NUM_THREADS": "1", **YIELD},
-        )
-        sys.exit(launch(request, sys.stdout.buffer, sys.stderr.buffer).code)
+    peers = [ALONE]
+    for family in options.families.split(","):
+        peers += FAMILIES[family]
+    for name in options.models.split(","):
+        turns: dict[str, list[Turn]] = {peer: [] for peer in peers}
+        for number in range(options.rounds):
+            shift = number % len(peers)
+            for peer in peers[shift:] + peers[:shift]:
+                turns[peer].append(take_turn(peer, name, options))
+        show(table(f"{name} on {options.ranks} ranks: medians (quartiles)", turns), width=160)
+        guard = take_turn(GUARD, name, options).seconds
+        print(f"one check of the replica guard takes {guard * 1e3:.1f} ms", flush=True)
 
 
 if __name__ == "__main__":

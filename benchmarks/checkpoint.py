@@ -1,9 +1,12 @@
 """Benchmark the cost of a checkpoint, against PyTorch's own ways of saving.
 
     python benchmarks/checkpoint.py [--megabytes 512] [--ranks 2] [--repeats 7] [--folder DIR]
+                                   [--threads 1]
 
-Every rank holds the same state, as in data-parallel training. The peers save it in turn, and two
+Every rank holds the same model, as in data-parallel training. The peers save it in turn, and two
 times are measured: how long training stalls, and how long it takes until everything is on disk.
+Each peer writes a new checkpoint, and older ones are removed outside the timed part. Beyond what
+torch does, the ``Checkpointer`` scans the parameters for NaN, and checksums and rereads its files.
 ``copy`` is one copy of the state in memory. The ``Checkpointer`` reuses its buffer, so its closest
 peer is ``async_save`` with a reused stager and a cached plan. The first save of each is not timed.
 
@@ -40,14 +43,12 @@ class Taken(NamedTuple):
 Peer = Callable[[Path], tuple[float, Callable[[], object]]]
 
 
-def state_of(megabytes: int) -> dict[str, torch.Tensor]:
-    """Return tensors with a given total size, which are identical on all ranks."""
-    generator = torch.Generator().manual_seed(0)
+def model_of(megabytes: int) -> torch.nn.Module:
+    """Return a model with a given total size, which is identical on all ranks."""
+    torch.manual_seed(0)
     count = max(1, (megabytes << 20) // TENSOR_BYTES)
-    return {
-        f"layer{i}.weight": torch.randn(TENSOR_BYTES // 4, generator=generator).reshape(1024, -1)
-        for i in range(count)
-    }
+    layers = [torch.nn.Linear(TENSOR_BYTES // 4096, 1024, bias=False) for _ in range(count)]
+    return torch.nn.Sequential(*layers)
 
 
 def save_with_torch(state: dict[str, torch.Tensor], folder: Path) -> None:
@@ -62,13 +63,14 @@ def save_with_torch(state: dict[str, torch.Tensor], folder: Path) -> None:
     hvd.barrier()
 
 
-def peers_of(state: dict[str, torch.Tensor], folder: Path) -> dict[str, Callable[[], Taken]]:
+def peers_of(model: torch.nn.Module, folder: Path) -> dict[str, Callable[[], Taken]]:
     """Return a function for each peer that saves once."""
     import torch.distributed.checkpoint as dcp
     from torch.distributed.checkpoint.staging import DefaultStager, StagingOptions
 
     from hpc_dl.checkpoint import Checkpointer
 
+    state = model.state_dict()
     copies = {name: torch.zeros_like(tensor) for name, tensor in state.items()}
     steps = iter(range(10**9))
 
@@ -81,12 +83,12 @@ def peers_of(state: dict[str, torch.Tensor], folder: Path) -> dict[str, Callable
 
     def copy() -> Callable[[], object]:
         for name, tensor in state.items():
-            np.copyto(copies[name].numpy(), tensor.numpy())
+            copies[name].copy_(tensor)
         return lambda: None
 
     def ours(async_save: bool) -> Callable[[], Callable[[], object]]:
-        checkpoint = Checkpointer(folder / f"ours-{async_save}", keep=1, async_save=async_save)
-        checkpoint.track(state=StateDict(state))
+        checkpoint = Checkpointer(folder / f"ours-{async_save}", keep=None, async_save=async_save)
+        checkpoint.track(model=model)
 
         def begin() -> Callable[[], object]:
             checkpoint.save(next(steps))
@@ -138,35 +140,20 @@ def peers_of(state: dict[str, torch.Tensor], folder: Path) -> dict[str, Callable
     return {name: lambda begin=begin: timed(begin) for name, begin in begins.items()}
 
 
-class StateDict:
-    """Tensors that are saved as an object's state."""
-
-    def __init__(self, state: dict[str, torch.Tensor]):
-        self._state = state
-
-    def state_dict(self) -> dict[str, torch.Tensor]:
-        """Return the tensors."""
-        return self._state
-
-    def load_state_dict(self, state: dict[str, torch.Tensor]) -> None:
-        """Replace the tensors."""
-        self._state = state
-
-
 def rank_main(options: argparse.Namespace) -> None:
     """Measure on this rank; rank 0 writes the results."""
     import torch.distributed as dist
 
     import hpc_dl.torch as hvd
 
-    torch.set_num_threads(1)
+    torch.set_num_threads(options.threads)
     hvd.init("mpi")
     folder = Path(options.folder)
     dist.init_process_group(
         "gloo", init_method=f"file://{folder / 'store'}", rank=hvd.rank(), world_size=hvd.size()
     )
-    state = state_of(options.megabytes)
-    peers = peers_of(state, folder)
+    model = model_of(options.megabytes)
+    peers = peers_of(model, folder)
     taken: dict[str, list[Taken]] = {name: [] for name in peers}
     for repeat in range(-1, options.repeats):
         for name, save in peers.items():
@@ -175,17 +162,18 @@ def rank_main(options: argparse.Namespace) -> None:
             if repeat >= 0:  # the slowest rank is the one that the others wait for
                 taken[name].append(Taken(*map(max, zip(*measured, strict=True))))
             if hvd.rank() == 0:
-                for old in folder.glob("dcp-*"):
+                for old in [*folder.glob("dcp-*"), *folder.glob("ours-*/step-*")]:
                     shutil.rmtree(old)
+                (folder / "state.pt").unlink(missing_ok=True)
     overhead = None
     if options.loop:
-        overhead = loop_overhead(state, folder, options.loop)
+        overhead = loop_overhead(model, folder, options.loop)
     if hvd.rank() == 0:
         Path(options.out).write_text(json.dumps({"taken": taken, "overhead": overhead}))
     dist.destroy_process_group()
 
 
-def loop_overhead(state: dict[str, torch.Tensor], folder: Path, seconds: float) -> float:
+def loop_overhead(model: torch.nn.Module, folder: Path, seconds: float) -> float:
     """Return the fraction by which checkpoints slow down a training loop."""
     import hpc_dl.torch as hvd
     from hpc_dl.checkpoint import Checkpointer
@@ -208,7 +196,7 @@ def loop_overhead(state: dict[str, torch.Tensor], folder: Path, seconds: float) 
         return (time.perf_counter() - start) / steps
 
     checkpoint = Checkpointer(folder / "loop", keep=1, node_failure_seconds=60)
-    checkpoint.track(state=StateDict(state))
+    checkpoint.track(model=model)
     run(2, lambda _: None)
     before = run(seconds / 4, lambda _: None)
     checkpoint.save(0)
@@ -234,7 +222,7 @@ def table(taken: dict[str, list[Taken]], megabytes: int, ranks: int) -> Results:
         relative = np.median(whole["torch.save on rank 0"] / whole[name])
         rows.append([*row, f"{np.median(whole[name]):.2f}", f"{speed:.2f}", f"{relative:.2f} x"])
     columns = ("peer", "stall, ms", "in copies", "until complete, s", "GB/s", "vs. torch.save")
-    return Results(f"a state of {megabytes} MB on {ranks} ranks", columns, rows)
+    return Results(f"a model of {megabytes} MB on {ranks} ranks", columns, rows)
 
 
 def main() -> None:
@@ -243,6 +231,7 @@ def main() -> None:
     parser.add_argument("--megabytes", type=int, default=512)
     parser.add_argument("--ranks", type=int, default=2)
     parser.add_argument("--repeats", type=int, default=7)
+    parser.add_argument("--threads", type=int, default=1, help="torch's threads on each rank")
     parser.add_argument("--loop", type=float, default=60, help="seconds; 0 skips the loop")
     parser.add_argument(
         "--folder", help="where to save (default: a new directory in the current one)"
@@ -256,7 +245,7 @@ def main() -> None:
 
     with tempfile.TemporaryDirectory(dir=options.folder or ".") as folder:
         out = Path(folder, "results.json")
-        numbers = ("megabytes", "ranks", "repeats", "loop")
+        numbers = ("megabytes", "ranks", "repeats", "threads", "loop")
         request = Request(
             script=__file__,
             arguments=[
@@ -264,7 +253,7 @@ def main() -> None:
                 *("--folder", folder, "--out", str(out)),
             ],
             ranks=options.ranks,
-            environment={"OMP_NUM_THREADS": "1"},
+            environment={"OMP_NUM_THREADS": str(options.threads)},
         )
         code = launch(request, sys.stdout.buffer, sys.stderr.buffer).code
         if code:

@@ -16,7 +16,8 @@ among them. ``alone`` is one of the workers, training on its share without commu
 Each worker is a rank on its own host, a network namespace of this machine (as root;
 hpc_dl/testing/hosts.py). Bytes are those that a host's interface sends from wrapping the optimizer
 to the end of ``finish()``, in packets of at most 1,500 bytes, with all headers, acknowledgments and
-control messages. Compressors are applied to all matrices, however small.
+control messages. Compressors are applied to all matrices, however small, except in rows that say
+"default rules", which show what a plain ``compression="eden"`` does.
 
 The ``small-`` tasks have up to 32 workers, which are threads of one process and need no root. In
 ``small-text``, the transformer has 23,200 parameters, and the global batch 256 sequences.
@@ -120,6 +121,8 @@ class Method(NamedTuple):
     """The momentum of AdamW, if it is not the task's."""
     head: str = ""
     """The compression of the output layer, if it has a rule of its own; only on threads."""
+    default_rules: bool = False
+    """Whether tensors under 64 KB stay uncompressed, as by default; only on threads."""
 
     def __str__(self) -> str:
         parts = [self.strategy] if self.compression == "none" or self.strategy != BASELINE else []
@@ -128,6 +131,8 @@ class Method(NamedTuple):
             parts.append(f"inner rate {self.lr:g}")
         if self.vectors:
             parts.append("vectors too")
+        if self.default_rules:
+            parts.append("default rules")
         if self.head:
             parts.append(f"{self.head} for the head")
         if not self.monitor:
@@ -142,6 +147,7 @@ WARMUPS = [Method(BASELINE, x, seeds=3) for x in ("none", EDEN_AT_ONCE, "eden")]
 #: The methods that are compared on 8 and 32 workers.
 MANY_WORKERS = [
     Method("ddp", seeds=3),
+    Method(BASELINE, "eden", seeds=3, default_rules=True),
     Method(BASELINE, EDEN_AT_ONCE, seeds=3),
     Method(BASELINE, "int4"),
     Method("ddp", "powersgd:rank=4", seeds=3),
@@ -218,6 +224,7 @@ class Run(NamedTuple):
     beta1: float = 0.9
     beta2: float = 0.95
     head: str = ""
+    default_rules: bool = False
 
 
 class Outcome(NamedTuple):
@@ -251,6 +258,7 @@ def runs_of(name: str, workers: int, method: Method) -> list[Run]:
     first = Run(*settings, method.lr or task.lr, 0, task.steps, monitor=method.monitor)
     beta1 = task.beta1 if method.beta1 is None else method.beta1
     first = first._replace(vectors=method.vectors, beta1=beta1, beta2=task.beta2, head=method.head)
+    first = first._replace(default_rules=method.default_rules)
     return [first._replace(seed=seed) for seed in range(method.seeds)]
 
 

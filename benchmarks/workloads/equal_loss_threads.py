@@ -248,8 +248,11 @@ def train(run: SimpleNamespace) -> dict[str, Any]:
         compression = runpy.run_path(str(PLUGIN))["Ternary"]()
     rules = [("head.*", run.head)] if run.head else []
     rules.append(("*", compression))
-    min_ndim = 0 if run.vectors else 2
-    policy = policy_of([only(*rule, min_bytes=0, min_ndim=min_ndim) for rule in rules])
+    if run.default_rules:
+        policy = policy_of(rules)
+    else:
+        min_ndim = 0 if run.vectors else 2
+        policy = policy_of([only(*rule, min_bytes=0, min_ndim=min_ndim) for rule in rules])
     replicas = Replicas(run, count, policy)
     strategy = None if run.strategy in ("allreduce", "alone") else strategies.make(run.strategy)
     if strategy is None:
