@@ -72,6 +72,9 @@ class Accountant:
         self._given, self._proposed = environ.get(RUN_DIR), environ.get(NEW_RUN_DIR)
         per_node: float = place.local_size or self._size
         launched, nodes = None, int(-(-self._size // per_node))
+        if place.local_size is None and "SLURM_STEP_NUM_NODES" in environ:  # srun exports none.
+            nodes = int(environ["SLURM_STEP_NUM_NODES"])
+            per_node = self._size / nodes
         with suppress(ValueError):
             at, hosts = environ.get(LAUNCHED, "").split()
             launched = float(at)

@@ -233,6 +233,14 @@ def test_a_step_counts_once_and_a_validation_adds_no_samples(
     assert (found.launched, found.nodes, found.ranks_per_node) == (T, 2, 2.5)
 
 
+def test_the_ranks_of_srun_occupy_all_nodes_of_their_step(tmp_path: Path, clock: StepClock) -> None:
+    """srun exports no local size, and nodes without ranks would count as waiting."""
+    environ = {RUN_DIR: str(tmp_path), "SLURM_STEP_NUM_NODES": "4"}
+    rank = accounting.Accountant(RankPlacement("srun", 0, 8, 0, None, "n1"), environ)
+    found = rank.read(time.time() + 1)
+    assert (found.nodes, found.ranks_per_node) == (4, 2)
+
+
 def test_an_unwritable_directory_and_a_bad_setting_only_warn(
     tmp_path: Path,
     clock: StepClock,
