@@ -12,7 +12,7 @@ from types import FrameType, TracebackType
 from typing import Any, NoReturn, Self
 
 from hpc_dl.core import retries
-from hpc_dl.core.launcher_env import SAVE_SIGNAL, find_launcher, scheduled_job
+from hpc_dl.core.launcher_env import SAVE_SIGNAL, SUPERVISED_JOB, find_launcher, scheduled_job
 from hpc_dl.core.stopping import stop_requests
 from hpc_dl.errors import Interrupted
 
@@ -274,7 +274,9 @@ def exit_after_save(step: int, reason: Reason, rank: int) -> NoReturn:
     Raises:
         Interrupted: Always. Python exits with code 75.
     """
-    message = f"saved at step {step} {reason}; run the same command again to resume"
+    message = f"saved at step {step} {reason}"
+    if SUPERVISED_JOB not in os.environ:  # The supervisor may requeue the job, and then says so.
+        message += "; run the same command again to resume"
     launcher = find_launcher()
     if rank == 0 and (launcher is None or launcher.name != "hpc-dl launch"):
         log.warning("%s", message)  # `hpc-dl launch` prints it itself

@@ -175,6 +175,13 @@ def test_exit_after_save_has_code_75_and_one_message(
     assert caplog.messages == [message] * (rank == 0)
 
 
+def test_a_job_that_may_be_requeued_is_not_told_to_run_again(monkeypatch) -> None:
+    monkeypatch.setenv("HPC_DL_SUPERVISED_JOB", "7")
+    with pytest.raises(Interrupted) as caught:
+        exit_after_save(1200, Reason.SIGTERM, 0)
+    assert caught.value.message == "saved at step 1200 on SIGTERM"
+
+
 def run(text: str) -> "subprocess.CompletedProcess[str]":
     script = f"""
 import os, signal, sys, time
