@@ -110,7 +110,9 @@ def dumps(
     """Pickle a value with ``dump(value, file)``, and sign it with ``key`` or the job's key."""
     file = io.BytesIO()
     dump(value, file)
-    if key := job_key() if key is None else key:
+    if key is None:
+        key = job_key()
+    if key:
         file.write(signature(key, "pickle", file.getbuffer()))
     return file.getbuffer()
 
@@ -126,7 +128,9 @@ def loads(
         HpcDlError: There is a key, and the data is not signed with it.
     """
     data = memoryview(data)
-    if key := job_key() if key is None else key:
+    if key is None:
+        key = job_key()
+    if key:
         given = data[-KEY_BYTES:]
         data = data[:-KEY_BYTES]
         if not hmac.compare_digest(given, signature(key, "pickle", data)):

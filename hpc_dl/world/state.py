@@ -77,8 +77,10 @@ class World:
         self.sets_view = 0 if self.group.elastic is None else self.group.elastic.met_view
         """The membership view whose rank numbering the process sets use."""
         self.state_saver: StateSaver | None = None
-        self.elastic_calls, self.in_elastic_call = 0, False
-        """How often functions under ``hvd.elastic.run`` were called, and whether one is running."""
+        self.elastic_calls = 0
+        """How often functions under ``hvd.elastic.run`` were called."""
+        self.in_elastic_call = False
+        """Whether a function under ``hvd.elastic.run`` is running."""
         self._sets_made, self._process = 0, os.getpid()
 
     def next_set_id(self) -> int:

@@ -487,7 +487,9 @@ class DivergenceMonitor:
         self._evaluate_ready()  # A bad gradient makes a scan due.
         is_exact = self.policy.rolls_back  # A rollback must know the very step.
         if is_exact or time.monotonic() >= self._next_scan:
-            scan = self._scan(blocking=False) or (self._scan(blocking=True) if is_exact else None)
+            scan = self._scan(blocking=False)
+            if scan is None and is_exact:
+                scan = self._scan(blocking=True)
             if scan is not None:
                 self._pending.append((step, scan))
                 self._evaluate_ready()

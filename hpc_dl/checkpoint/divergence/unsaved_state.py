@@ -125,7 +125,10 @@ class UnsavedState:
                 synchronizer.discard_step()  # An exception may have interrupted it.
         for container, saved in self._containers:
             container.clear()
-            (container.update if isinstance(container, dict | set) else container.extend)(saved)
+            if isinstance(container, dict | set):
+                container.update(saved)
+            else:
+                container.extend(saved)
         for owner, name, value in self._attributes:
             if getattr(owner, name, None) is not value:
                 setattr(owner, name, value)

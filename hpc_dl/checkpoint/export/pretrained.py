@@ -227,10 +227,12 @@ def _meta_model(description: ModelDescription, build: Any) -> Any:
     name = description.architecture or (config.architectures or [None])[0]
     if build is None and name is None:
         build = transformers.AutoModelForCausalLM.from_config
-    elif build is None and (build := getattr(transformers, name, None)) is None:
-        raise UnsupportedError(
-            f"Transformers {transformers.__version__} has no model {name}; {remedy}"
-        )
+    elif build is None:
+        build = getattr(transformers, name, None)
+        if build is None:
+            raise UnsupportedError(
+                f"Transformers {transformers.__version__} has no model {name}; {remedy}"
+            )
     with torch.device("meta"):
         model = build(config)
     model.config.architectures = [type(model).__name__]

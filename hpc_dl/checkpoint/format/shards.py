@@ -70,7 +70,7 @@ def divide(tensors: Mapping[K, tuple[Type, tuple[int, ...]]], size: int) -> dict
             writers = range(begin * size // total, (begin + length - 1) * size // total + 1)
         else:
             middle = (begin + length // 2) * size // max(total, 1)
-            writers = range(middle, middle + (length > 0))
+            writers = range(middle, middle + 1 if length > 0 else middle)
         # The share of rank r begins at byte total * r / size of all.
         edges = [(total * rank // size - begin) // dtype.itemsize for rank in writers[1:]]
         edges = [0, *edges, math.prod(shape)]

@@ -385,8 +385,10 @@ def unflatten(
                 return bytearray(base64.b64decode(text, validate=True))
             case "complex" | "range" | "slice", items:
                 return {"complex": complex, "range": range, "slice": slice}[kind](*build(items))
-            case "set" | "frozenset", items:
-                return (set if kind == "set" else frozenset)(build(items))
+            case "set", items:
+                return set(build(items))
+            case "frozenset", items:
+                return frozenset(build(items))
             case "code", name:
                 return Code(name)
         raise ValueError(f"{kind} {value} is unknown")

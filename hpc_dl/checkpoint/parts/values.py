@@ -66,8 +66,10 @@ def _place(x: Any) -> int:
     if isinstance(x, np.ndarray):
         return int(x.ctypes.data)
     torch = sys.modules.get("torch")
-    is_plain = torch is not None and type(x) in (torch.Tensor, torch.nn.Parameter)
-    return (is_plain and torch._C._has_storage(x) and x.data_ptr()) or id(x)  # type: ignore[union-attr]
+    if torch is None or type(x) not in (torch.Tensor, torch.nn.Parameter):
+        return id(x)
+    address = x.data_ptr() if torch._C._has_storage(x) else 0
+    return address or id(x)
 
 
 def _is_empty(state: Any) -> bool:

@@ -47,7 +47,8 @@ def state_differences(a: Steps, b: Steps, ignored: Collection[str] = ()) -> list
     for rank, both in enumerate(zip(a, b, strict=True)):
         for position, (x, y) in enumerate(zip(*both, strict=False)):
             paths = [p for p in changed(x, y) if not p.startswith(GLOBAL_GENERATORS)]
-            if paths := [p for p in paths if p not in ignored]:
+            paths = [p for p in paths if p not in ignored]
+            if paths:
                 found.append(Difference(position, rank, paths))
     return sorted(found)
 

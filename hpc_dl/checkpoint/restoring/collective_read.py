@@ -106,7 +106,8 @@ def read_together(
 
     for path, rank, dtype, shape in ranks.run_and_reduce(what, lambda: None, finish=describe_union):
         files.headers[path, rank] = type_of(dtype), tuple(shape)
-    wanted, state, union = run(lambda: (needs(), files.state(ranks.rank * is_own), files.union()))
+    owner = ranks.rank if is_own else 0
+    wanted, state, union = run(lambda: (needs(), files.state(owner), files.union()))
     boxes: list[WantedBox] = []
     try:
         boxes += wanted.boxes(state, union, is_own)

@@ -146,7 +146,8 @@ class StatusExchange:
         writer, scheduler = self._session.writer, self._session.scheduler
         watcher = self._session.watcher
         # What the next exchange in the background finds is read only at the one after it.
-        next_check = 0.0 if synchronised else scheduler.longest_gap * (2 if is_local else 1)
+        gaps = 2 if is_local else 1
+        next_check = 0.0 if synchronised else scheduler.longest_gap * gaps
         next_check += self._accumulation.longest_seconds
         reason = watcher.reason_to_stop(writer.save_seconds, next_check) or 0
         status = scheduler.status(

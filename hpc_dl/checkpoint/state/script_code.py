@@ -31,7 +31,8 @@ def _has_code_as_factory(x: Any) -> bool:
 def code_paths(state: Any, path: str = "") -> Iterator[str]:
     """Yield the paths of the code in a nested state, or of its placeholders."""
     items = items_of(state)
-    if _is_code(state) if items is None else _has_code_as_factory(state):
+    has_code = _is_code(state) if items is None else _has_code_as_factory(state)
+    if has_code:
         yield path.removeprefix("/")
     for key, value in items or ():
         if type(value) not in (int, float, str):

@@ -8,7 +8,7 @@ from launches import Launch
 
 pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
 
-MAX_MODULES, MAX_LINES = 135, 27_008
+MAX_MODULES, MAX_LINES = 135, 27_014
 
 STEP = """
 import json, torch, hpc_dl.torch as hvd
