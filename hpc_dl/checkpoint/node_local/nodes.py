@@ -170,10 +170,13 @@ def find_nodes(node_local: Path, shared: Path, ranks: Ranks) -> tuple[Path, Node
         return _run_name(shared), secrets.token_hex(8)
 
     name, token = ranks.run_on_all_ranks(what, names, lambda names: names[0])
-    folder = _of_this_user(node_local / name)
+    folder = node_local / name
     marker = folder / f"{_MARKER}{ranks.rank}.{token}"
 
     def write_marker() -> str:
+        nonlocal folder, marker
+        folder = on_disk("read", node_local, lambda: _of_this_user(node_local / name))
+        marker = folder / marker.name
         if not (obstacle := _claim(folder)):
             write_durably(marker, [])
         return obstacle
