@@ -164,11 +164,40 @@ class StreamQueue(CommQueue):
             call, lambda run: submit(_as_caller(run, module, device)), device
         )
 
+    def submit_unawaited(self, call: Callable[[], Any], device: Any) -> Work:
+        """Like ``submit``, but the handle makes no stream wait, which costs the host much less.
+
+        The caller must wait for a later ``submit`` on the same device before it uses the results.
+        """
+        if self.is_here():  # The call runs at once, and must leave this thread's stream as it is.
+            return self.submit(call, device)
+        module = _gpus()
+        index = _index(module, device)
+        stream = self._side_stream(module, index)
+        ready = module.Event()
+        ready.record(module.current_stream(index))
+        torch = sys.modules["torch"]
+        mode = torch.inference_mode if torch.is_inference_mode_enabled() else torch.no_grad
+
+        def in_stream() -> Any:
+            # Every call on the thread selects its own stream and device, so none is restored.
+            module.set_stream(stream)
+            ready.wait(stream)
+            with mode():
+                return call()
+
+        return super().submit(in_stream)
+
     def run(self, call: Callable[[], Any]) -> Any:
         """Run ``call`` in this thread and on its stream, after all earlier calls."""
         if not self.idle() and self._last is not None:
             self._last.wait()
         return super().run(call)
+
+    def _side_stream(self, module: Any, index: int) -> Any:
+        if index not in self._streams:
+            self._streams[index] = module.Stream(index)
+        return self._streams[index]
 
     def _in_side_stream(
         self, call: Callable[[], Any], start: Callable[[Callable[[], Any]], Work], device: Any
@@ -177,9 +206,7 @@ class StreamQueue(CommQueue):
         if module is None:
             return start(call)
         index = _index(module, device)
-        if index not in self._streams:
-            self._streams[index] = module.Stream(index)
-        stream = self._streams[index]
+        stream = self._side_stream(module, index)
         ready = module.Event()
         complete = module.Event()
         ready.record(module.current_stream(index))

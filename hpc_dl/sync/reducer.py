@@ -109,8 +109,14 @@ class Reducer:
         self._overlap = len(layout.buckets) > 1 and layout.nbytes >= OVERLAP_BYTES
         self._pipeline: Any = None
         """The communicator, if it negotiates several buckets at once, as Horovod does."""
+        self._bucket_starts: list[Callable[[], object]] = []
         if self._overlap and self.device is not None and getattr(comm, "is_stream_ordered", False):
             self._pipeline = comm
+            self._submit = functools.partial(self._pipeline.launch_bucket, device=self.device)
+            self._bucket_starts = [
+                self._pipeline.persistent_bucket(bucket, buffer, op, scale)
+                for bucket, buffer in enumerate(self.buffers)
+            ]
         self._repeatable = None
         if (elastic := as_elastic(comm)) is not None and self.buffers:
             from hpc_dl.sync.repeatable_step import RepeatableStep
@@ -193,10 +199,11 @@ class Reducer:
         while self._next < len(self.buffers):
             self._start(self._next)
         try:
-            self._calls.wait()
-        finally:
+            # Waiting for the last call first wakes this thread once, instead of for each bucket.
             if self._pipeline is not None:
-                self._submit(self._pipeline.wait_for_buckets).wait()
+                self._pipeline.launch(self._pipeline.wait_for_buckets, self.device).wait()
+        finally:
+            self._calls.wait()
 
     def finish_with_zeros(self) -> None:
         """Send the rest of a step that an error has interrupted, before this rank joins.
@@ -223,6 +230,7 @@ class Reducer:
         self.buffers[bucket][:] = 0
         self._combine(bucket)
         if self._pipeline is not None:
+            keep_alive(self.buffers[bucket])  # This may be any stream.
             self._pipeline.wait_for_buckets()
 
     serve = reduce_zeros  # its name in the first release
@@ -266,11 +274,14 @@ class Reducer:
     def _combine(self, bucket: int) -> None:
         buffer = self.buffers[bucket]
         compression = self._compression_of(bucket)
-        keep_alive(buffer)  # After an error in backward, nothing waits for the reduction.
+        # After an error in backward, nothing waits for the reduction. The allocator remembers a
+        # stream until the buffer is freed, and Horovod's side stream never changes.
+        if self._pipeline is None or not self._steps:
+            keep_alive(buffer)
         if compression is not None:
             self._bytes += compression.run(bucket, buffer)
         elif self._pipeline is not None:
-            self._pipeline.start_bucket(bucket, buffer, self._op, self._scale)
+            self._bucket_starts[bucket]()
         else:
             self._comm.allreduce(buffer, self._op, self._scale)
 

@@ -88,7 +88,7 @@ works = [comms[i % 2].allreduce_async(bucket) for i, bucket in enumerate(buckets
 for work in works:
     work.wait()
 for index, bucket in enumerate(buckets):
-    comms[0].start_bucket(index, bucket, hvd.Average, 1.0)
+    comms[0].run(comms[0].persistent_bucket(index, bucket, hvd.Average, 1.0))
 comms[0].wait_for_buckets()
 assert not any(work.done() for work in works)
 # Each communicator has also tested Horovod's kernels, with one float.
@@ -108,6 +108,46 @@ def test_buckets_reach_nccl_unfused_and_unwidened_while_the_gpu_is_busy(launch):
         HPC_DL_STALL_ABORT_SECONDS="30",
     )
     assert output.count("all enqueued") == 2
+
+
+COST_PER_BUCKET = """
+import ctypes, sys
+import torch
+import hpc_dl.torch as hvd
+from hpc_dl.torch.sync import buckets
+from hpc_dl.world import current
+
+hvd.init()
+buckets.DEVICE_BUCKET_BYTES = 1 << 18
+count = ctypes.CDLL(None).mockCount
+comm = current().comm
+
+def counts_of_a_step(layers):
+    weights = [torch.ones(1 << 16, device=hvd.device(), requires_grad=True) for _ in range(layers)]
+    optimizer = hvd.DistributedOptimizer(torch.optim.SGD(weights, 0.1), guard=False)
+    for _ in range(3):
+        calls = []
+        profile = lambda frame, event, _: calls.append(event)
+        comm.submit(lambda: sys.setprofile(profile)).wait()
+        events, allreduces = count(b"events"), count(b"ncclAllReduce")
+        optimizer.zero_grad()
+        sum(weight.sum() for weight in weights).backward()
+        optimizer.step()
+        comm.submit(lambda: sys.setprofile(None)).wait()
+    return count(b"ncclAllReduce") - allreduces, count(b"events") - events, calls.count("call")
+
+few, many = counts_of_a_step(8), counts_of_a_step(48)
+allreduces, events, calls = ((b - a) / 40 for a, b in zip(few, many))
+print(f"{allreduces:.0f} all-reduce, {events:.0f} events and {calls:.0f} Python calls")
+"""
+
+
+def test_the_cost_of_a_bucket_to_the_communication_thread(launch):
+    """Horovod itself records three of the events."""
+    output = launch(COST_PER_BUCKET, "--max-restarts=0", MOCK_GPU_COMPUTE="0")
+    calls = re.findall(r"1 all-reduce, 4 events and (\d+) Python calls", output)
+    assert len(calls) == 2
+    assert max(map(int, calls)) <= 100
 
 
 CUT_LINK = """

@@ -6,6 +6,7 @@ Asynchronous calls therefore run on the communication thread, in a side stream t
 caller's. Horovod itself orders the NCCL calls of all process sets.
 """
 
+import functools
 from collections.abc import Callable
 from typing import Any
 
@@ -66,11 +67,18 @@ class HorovodDeviceTensors(DeviceTensors, OverHorovod):
         """Run ``call`` in a side stream, but on the thread, since it waits for the other ranks."""
         return self._queue.submit(call, device)
 
-    def start_bucket(self, index: int, x: Any, op: Op, scale: float) -> None:
-        """Start a bucket's all-reduce on a stream-ordered Horovod; see ``wait_for_buckets``."""
+    def launch_bucket(self, call: Callable[[], object], device: torch.device) -> Work:
+        """Like ``launch``, for a caller that goes on to launch and await ``wait_for_buckets``."""
+        return self._queue.submit_unawaited(call, device)
+
+    def persistent_bucket(self, index: int, x: Any, op: Op, scale: float) -> Callable[[], object]:
+        """Return a function that starts a bucket's all-reduce on a stream-ordered Horovod.
+
+        The arguments are checked only once. Call the function within ``launch_bucket`` or ``run``,
+        and ``wait_for_buckets`` before the result is used.
+        """
         if self.size == 1 or op is Op.ADASUM or not x.is_floating_point() or not x.numel():
-            self.allreduce(x, op, scale)
-            return
+            return functools.partial(self.allreduce, x, op, scale)
         op, scale = self._resolve(x, op, scale, "allreduce")
 
         def start() -> None:
@@ -78,10 +86,10 @@ class HorovodDeviceTensors(DeviceTensors, OverHorovod):
             assert isinstance(devices, StreamOrderedCollectives)
             devices.start_bucket(index, x, op, scale)
 
-        self.run(self._watched("allreduce", x, start))
+        return self._watched("allreduce", x, start)
 
     def wait_for_buckets(self) -> None:
-        """Make the streams in which ``start_bucket`` was called wait for the results."""
+        """Make the streams in which buckets were started wait for the results."""
         if isinstance(self._devices, StreamOrderedCollectives):
             self.run(self._devices.wait_for_buckets)
 
