@@ -2,11 +2,12 @@
 
 Sleeps in the streams stand for compute and for the link, so this measures scheduling and the host's
 cost, not a GPU. Each variant has its own jobs, because hpc_dl changes Horovod's settings, and the
-variants take turns. A job reports its mean step, so that stalls count. It needs two idle cores.
+variants take turns. All figures are means, so that stalls count. It needs two idle cores.
 """
 
 import argparse
 import ctypes
+import gc
 import importlib
 import json
 import os
@@ -18,6 +19,8 @@ import time
 from collections import defaultdict
 from pathlib import Path
 from typing import Any, NamedTuple
+
+from plain_horovod import YIELD
 
 
 class Model(NamedTuple):
@@ -36,7 +39,7 @@ ONE_MILLISECOND = {"MOCK_NCCL_DELAY_MS": "1", "MOCK_NCCL_GB_PER_SECOND": "0"}
 INFINIBAND = {"MOCK_NCCL_DELAY_MS": "0", "MOCK_NCCL_GB_PER_SECOND": "25"}
 NVLINK = {"MOCK_NCCL_DELAY_MS": "0", "MOCK_NCCL_GB_PER_SECOND": "120"}
 MODELS = {
-    "40 small buckets": Model(40, 25, 0, 1000, ONE_MILLISECOND, 20),
+    "40 small buckets": Model(40, 25, 0, 1000, ONE_MILLISECOND, 40),
     "1B, 120 GB/s": Model(96, 40, 521, 1042, NVLINK, 5),
     "1B, 25 GB/s": Model(96, 40, 521, 1042, INFINIBAND, 5),
     "1B, 25 GB/s, ZeRO-1": Model(96, 40, 521, 1042, INFINIBAND, 5, "optimizer"),
@@ -49,6 +52,8 @@ SETTINGS = {
     # With a delay per call, fused buckets would travel for free.
     "HOROVOD_FUSION_THRESHOLD": "0",
 }
+#: The fastest settings that we have found for horovod.torch. Other cycle times gain nothing.
+TUNED = YIELD | {"HOROVOD_ENABLE_ASYNC_COMPLETION": "1"}
 
 
 class Variant(NamedTuple):
@@ -91,6 +96,8 @@ def step_milliseconds(hvd: Any, model: Model) -> float:
         options = {"guard": False, "shard": model.shard}  # The weights are arbitrary.
     optimizer = torch.optim.SGD(weights, 0.1, fused=True)
     optimizer = hvd.DistributedOptimizer(optimizer, weights.named_parameters(), **options)
+    # The imports leave a full collection due, which takes 0.1 s and would fall into any one step.
+    gc.collect()
     for step in range(WARMUP + model.steps):
         if step == WARMUP:
             begin = time.perf_counter()
@@ -132,6 +139,8 @@ def run_job(variant: Variant) -> dict[str, float]:
     command = [sys.executable, "-m", "hpc_dl.cli", "launch", "-n", "2", __file__]
     command += ["--library", variant.library, "--cores", *map(str, sorted(os.sched_getaffinity(0)))]
     own = {"HPC_DL_COMM": variant.comm, "PYTHONPATH": str(variant.horovod.resolve())}
+    if variant.library == "horovod.torch":
+        own |= TUNED
     output = subprocess.check_output(
         command, env=os.environ | SETTINGS | own, text=True, timeout=600
     )
@@ -139,9 +148,9 @@ def run_job(variant: Variant) -> dict[str, float]:
 
 
 def main() -> None:
-    """Print the median and the range of each variant's jobs."""
+    """Print the mean and the range of each variant's jobs."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--unpatched", type=Path, help="directory of another Horovod to measure")
     parser.add_argument("--library", help=argparse.SUPPRESS)
     parser.add_argument("--cores", type=int, nargs="+", help=argparse.SUPPRESS)
@@ -166,12 +175,12 @@ def main() -> None:
 
     print("| ms/step |", " | ".join(variants), "| Ratio |")
     for row, times in sorted(rows.items()):
-        medians = {name: statistics.median(values) for name, values in times.items()}
+        means = {name: statistics.mean(values) for name, values in times.items()}
         cells = dict.fromkeys(variants, "")
         for name, values in times.items():
-            cells[name] = f"{medians[name]:.0f} ({min(values):.0f}-{max(values):.0f})"
-        peer = medians.get("horovod.torch", medians["over torch's NCCL"])
-        print(f"| {row} |", " | ".join(cells.values()), f"| {medians['over Horovod'] / peer:.2f} |")
+            cells[name] = f"{means[name]:.1f} ({min(values):.0f}-{max(values):.0f})"
+        peer = means.get("horovod.torch", means["over torch's NCCL"])
+        print(f"| {row} |", " | ".join(cells.values()), f"| {means['over Horovod'] / peer:.2f} |")
 
 
 if __name__ == "__main__":
