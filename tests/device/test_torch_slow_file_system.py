@@ -22,7 +22,8 @@ pytestmark = [
     pytest.mark.ranks(2, device=("mock", "gpu"), suite="slow"),
 ]
 
-STEPS, SAVED_STEP = 12, 8
+#: The spike detector knows its initial level, and so records it, only after some steps.
+STEPS, SAVED_STEP = 28, 24
 
 
 @pytest.fixture
