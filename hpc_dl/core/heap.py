@@ -26,7 +26,8 @@ _VARIABLES = (
     "MALLOC_MMAP_MAX_",
 )
 
-_kept_bytes = 0
+#: The largest request so far. One up to this size saves too few page faults to change malloc for.
+_kept_bytes = 8 << 20
 
 
 def keep_free_heap(nbytes: int) -> None:

@@ -1,13 +1,15 @@
 """The backend-independent part of gradient synchronization for Keras optimizers."""
 
+import math
 from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any, Protocol
 
 from hpc_dl.comm import Op
+from hpc_dl.core.heap import keep_free_heap
 from hpc_dl.core.keras_api import optimized_variables
 from hpc_dl.errors import OptionError
-from hpc_dl.keras.backend import NAME, adapter, outside_graph
+from hpc_dl.keras.backend import NAME, adapter, device, outside_graph
 from hpc_dl.keras.onebit import SharedMomentum
 from hpc_dl.sync import Saved, Traffic
 from hpc_dl.sync.optimizer_compression import warn_of_unused_state
@@ -125,6 +127,8 @@ class KerasSynchronizer:
             group, self._options, self._label, self._find_rows, self._shard
         )
         self._guard = DeferredReplicaGuard(group, self._options.guard)
+        if "cpu" in device().lower():
+            keep_free_heap(sum(_float32_bytes(g.source.shape) for g in shared))
         if self._momentum is not None and not saved:
             with outside_graph():
                 momenta = self._momentum.momenta([g.source for g in shared])
@@ -212,6 +216,12 @@ def make_reduction(
     from hpc_dl.tensorflow.gradients import TensorFlowReduction
 
     return TensorFlowReduction(group, options, label, find_rows, shard)
+
+
+def _float32_bytes(shape: Any) -> int:
+    """Return the size of a float32 gradient, or 0 if TensorFlow does not know its shape."""
+    count = shape.num_elements() if hasattr(shape, "num_elements") else math.prod(shape)
+    return 4 * int(count or 0)
 
 
 def variable_names(variables: Sequence[Any]) -> list[str]:

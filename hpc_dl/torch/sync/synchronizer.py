@@ -43,6 +43,7 @@ from hpc_dl.comm.protocol import Array, stays_alone
 from hpc_dl.compress import Policy
 from hpc_dl.core.arrays import host_view
 from hpc_dl.core.arrays.gpus import compiler_uses_graphs, gpu_module, has_streams, refuse_capture
+from hpc_dl.core.heap import keep_free_heap
 from hpc_dl.core.lazy import is_instance
 from hpc_dl.core.patches import at_end_of_backward
 from hpc_dl.core.step_clock import clock
@@ -332,11 +333,7 @@ class GradientSynchronizer:
         self._unhooked = [p for _, p in self.named if p not in self._step.passes]
         self._hook_parameters()
         trained = [p for _, p in self.named if p.is_cpu and p.requires_grad]
-        nbytes = sum(p.numel() * p.element_size() for p in trained)
-        if nbytes > 8 << 20:  # A smaller model takes too few page faults to change malloc for.
-            from hpc_dl.core.heap import keep_free_heap
-
-            keep_free_heap(nbytes)
+        keep_free_heap(sum(p.numel() * p.element_size() for p in trained))
 
     @property
     def reduction(self) -> GradientReduction | None:

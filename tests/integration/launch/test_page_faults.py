@@ -37,3 +37,26 @@ assert statistics.median(faults[2:]) < 500, faults
 def test_a_step_of_resnet_50_takes_few_page_faults(launch: Launch, shard: str | None) -> None:
     done = launch(STEPS.format(shard=shard))
     assert done.code == 0, done.err
+
+
+FIT = """
+import resource, statistics, keras, numpy as np, hpc_dl.keras as hvd
+hvd.init()
+keras.utils.set_random_seed(0)
+model = keras.Sequential([keras.layers.Dense(1024) for _ in range(24)])
+model.compile(hvd.DistributedOptimizer(keras.optimizers.SGD(1e-4)), "mse")
+faults = []
+count = lambda batch, logs: faults.append(resource.getrusage(resource.RUSAGE_SELF).ru_minflt)
+counter = keras.callbacks.LambdaCallback(on_train_batch_end=count)
+x = np.ones((40, 1024), "float32")
+model.fit(x, x, batch_size=2, verbose=0, callbacks=[counter])
+assert statistics.median(np.diff(faults)) < 500, np.diff(faults)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("backend", ["torch", "tensorflow"])
+def test_so_does_a_step_of_keras(launch: Launch, monkeypatch, backend: str) -> None:
+    monkeypatch.setenv("KERAS_BACKEND", backend)
+    done = launch(FIT)
+    assert done.code == 0, done.err
