@@ -499,8 +499,13 @@ class BaseCommunicator(ABC):
             dtype: Any = x.dtype
             real = bool(dtype.is_floating_point or dtype.is_complex)
             # The checks depend only on the kind of number, and NumPy lacks some of torch's dtypes.
-            kind = np.complex64 if dtype.is_complex else np.float32 if real else np.int64
-            check_number_type(np.dtype(np.bool_ if str(dtype) == "torch.bool" else kind), op)
+            if str(dtype) == "torch.bool":
+                kind = "bool"
+            elif dtype.is_complex:
+                kind = "complex64"
+            else:
+                kind = "float32" if real else "int64"
+            check_number_type(np.dtype(kind), op)
         else:
             self._check_array(x, call)
             real = check_number_type(x.dtype, op)

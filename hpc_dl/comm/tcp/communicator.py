@@ -87,7 +87,8 @@ def make_world() -> MailboxCommunicator:
 
 def _make_queue(name: str) -> CommQueue:
     """Return a queue whose thread, on an accelerator, copies tensors after the caller's kernels."""
-    return (CommQueue if gpu_type() is None else StreamQueue)(f"hpc_dl.{name}")
+    queue_class = CommQueue if gpu_type() is None else StreamQueue
+    return queue_class(f"hpc_dl.{name}")
 
 
 class _HostWarmup(ThroughHost, WarmupCommunicator):
