@@ -165,7 +165,9 @@ class Checkpointer:
             self._rehearsal.watch(tracked)
             # The rehearsal copies this one directory after a save, which must then be complete.
             root = self._rehearsal.directory(root)
-            node_local, redundancy, async_save = None, None, False
+            node_local = None
+            redundancy = None
+            async_save = False
         if isinstance(membership, FixedRanks) and current_task():  # A sweep is never elastic.
             with group.operation("checkpoint", "sweep"):
                 root = own_directory(root, group.comm)
@@ -413,7 +415,8 @@ class Checkpointer:
                 session.scheduler.start(step - 1)
             elif is_changed:
                 session.scheduler.follow_ranks(step - 1)
-        writer, scheduler = session.writer, session.scheduler
+        writer = session.writer
+        scheduler = session.scheduler
         if writer.last_complete is not None and step < writer.last_complete:
             # After a step back, or on more ranks, this step has not been saved.
             writer.last_complete = None
@@ -436,7 +439,8 @@ class Checkpointer:
 
     def _act(self, agreed: RankStatus, is_due: bool, synchronised: bool) -> None:
         """Stop, roll back or save, as the ranks have just agreed."""
-        session, step = self._session, agreed.step
+        session = self._session
+        step = agreed.step
         if not synchronised:  # Otherwise `stop_requested` may have cut the epoch short.
             agreed = agreed.confirm_deadline(session.watcher, session.group)
         self.monitor.update(agreed.health, step)
@@ -548,7 +552,8 @@ class Checkpointer:
             CheckpointError: The tracked objects do not match the checkpoint, no checkpoint is
                 intact, or there is none for ``step``. Raised on every rank.
         """
-        session, on_divergence = self._session, self._on_divergence
+        session = self._session
+        on_divergence = self._on_divergence
         on_divergence.has_restored = True
         for loader in self._tracked.loaders():
             loader._before_restore()

@@ -267,7 +267,8 @@ class Store:
         """
         self._check_lock()
         complete: list[tuple[int, int, Path, bool]] = []
-        damaged, old = [], []
+        damaged = []
+        old = []
         for attempt, step, folder in self._folders():
             try:
                 complete.append((attempt, step, folder, self._is_finite(folder)))

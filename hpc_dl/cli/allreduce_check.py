@@ -22,7 +22,8 @@ def main(spec: str, framework: str | None) -> None:
     if framework is not None:
         __import__(framework)  # The choice of communicator depends on the GPUs that it sees.
     communicator, choice = make(spec, framework)
-    size, rank = communicator.size, communicator.rank
+    size = communicator.size
+    rank = communicator.rank
     data = np.arange(_ELEMENTS, dtype=np.float64) + rank
     communicator.allreduce(data)
     expected = np.arange(_ELEMENTS, dtype=np.float64) * size + size * (size - 1) / 2

@@ -27,7 +27,8 @@ from hpc_dl.errors import DataError, OptionError
 _folder = click.argument("folder", metavar="DIR", type=click.Path(path_type=Path))
 _json = click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 #: The default number of samples to show, and the maximum length of a value.
-_SAMPLES, _CHARACTERS = 5, 100
+_SAMPLES = 5
+_CHARACTERS = 100
 
 
 @click.group("data")

@@ -225,7 +225,8 @@ def _translate_program(no_python: bool, options: dict[str, Any]) -> None:
     elif no_python:
         if (path := shutil.which(program)) is None:
             raise OptionError(f"--no-python: {program!r} is not an executable file, nor on PATH")
-        options["module"], options["script"] = True, "hpc_dl.launch.program"
+        options["module"] = True
+        options["script"] = "hpc_dl.launch.program"
         options["arguments"] = (path, *words)
     elif program.endswith(".sh") or (not os.path.isfile(program) and shutil.which(program)):
         command = ["bash", program] if program.endswith(".sh") else [program]

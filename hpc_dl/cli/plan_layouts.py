@@ -249,7 +249,8 @@ def _shown(comparison: Comparison) -> Iterator[Candidate]:
 
 def _advice(comparison: Comparison) -> list[str]:
     """Return lines that state the memory shortfall, and how many ranks would be enough."""
-    chosen, memory = comparison.chosen, comparison.memory
+    chosen = comparison.chosen
+    memory = comparison.memory
     if chosen is not None and chosen.ranks == comparison.ranks:
         return []
     least = comparison.smallest

@@ -185,7 +185,8 @@ class MeshRequest(NamedTuple):
         name: str | None,
         notes: list[str],
     ) -> MeshPlan:
-        options, spec = self.options, self.compression
+        options = self.options
+        spec = self.compression
         training = Training(
             model,
             batch,

@@ -40,7 +40,8 @@ from hpc_dl.errors import HpcDlError, LaunchError
 from hpc_dl.launch.driver.job_result import TIMED_OUT
 from hpc_dl.launch.driver.request import Request, launch_with_restarts
 
-_STEPS, _SECONDS = 200, 60.0
+_STEPS = 200
+_SECONDS = 60.0
 _ENDED = "the rehearsal has ended early"
 _HEADLINES = {
     EXACT: "the resume is exact",

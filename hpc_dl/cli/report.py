@@ -100,7 +100,8 @@ _CATEGORIES = {
 _HANG_STATES = {"stalled": "", "resumed": ", resolved", "evicted": ", evicted", "ended": ", ended"}
 
 #: The maximum number of events, and of checkpoints, that are listed.
-MOST_EVENTS, MOST_CHECKPOINTS = 100, 10
+MOST_EVENTS = 100
+MOST_CHECKPOINTS = 10
 #: Slurm settings that are shown even if they have their default value.
 _ALWAYS = ("nodes", "tasks_per_node", "cpus_per_task", "time", "launcher")
 #: The metrics at the top of the page.

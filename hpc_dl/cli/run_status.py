@@ -44,7 +44,8 @@ from hpc_dl.observe.run_directory import END, LAUNCHER, METRICS, SUMMARY
 from hpc_dl.observe.step_times import read_last
 
 #: The initial and the maximum interval for polling Slurm, in seconds.
-MIN_INTERVAL, MAX_INTERVAL = 0.5, 15.0
+MIN_INTERVAL = 0.5
+MAX_INTERVAL = 15.0
 #: The line of a traceback that names the error.
 _ERROR = re.compile(r"^(?:\w+\.)*\w*(?:Error|Exception): .*", re.MULTILINE)
 #: Errors that only Slurm reports, such as an invalid --mpi, a crash or an out-of-memory kill.
@@ -127,7 +128,8 @@ def _job_status(run: Path, array: bool, job: SlurmJob, earlier: Collection[str] 
     is_judged = job.state in ("", "COMPLETED", "FAILED")
     code: int | None
     if ending is not None and ended and (is_judged or ending.state == FINISHED):
-        state, code = ending.state, ending.code
+        state = ending.state
+        code = ending.code
     else:
         state = job.state.lower().replace("completed", "ended") or (FAILED if events else "unknown")
         code = (job.code or 1) if ended else None

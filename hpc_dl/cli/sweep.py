@@ -237,7 +237,10 @@ def _split_values(text: str) -> list[str]:
     >>> _split_values("[64,64], [128,128]")
     ['[64,64]', '[128,128]']
     """
-    values, start, depth, is_nested = [], 0, 0, False
+    values = []
+    start = 0
+    depth = 0
+    is_nested = False
     for match in _SYNTAX.finditer(text):
         head = text[start : match.start()].strip()
         if head[:1] in ("'", '"') and head.count(head[0]) % 2:

@@ -51,7 +51,8 @@ CHANGES = 5
 #: The seconds over which the speed of a rank without heartbeats is averaged.
 RECENT_SECONDS = 30.0
 #: A job with more than ``MAX_ROWS`` ranks is summarized, and only ``OUTLIERS`` ranks are listed.
-MAX_ROWS, OUTLIERS = 32, 12
+MAX_ROWS = 32
+OUTLIERS = 12
 
 
 @click.command("top")

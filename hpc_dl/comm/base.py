@@ -54,11 +54,14 @@ class BaseCommunicator(ABC):
     _by_node: tuple[Communicator, Communicator] | None = None
 
     def __init__(self, rank: int, size: int, *, threaded: bool = True):
-        self.rank, self.size = rank, size
+        self.rank = rank
+        self.size = size
         self.threaded = threaded
         """Whether another thread may use another communicator at the same time."""
-        self.local_rank, self.local_size = rank, size
-        self.cross_rank, self.cross_size = 0, 1
+        self.local_rank = rank
+        self.local_size = size
+        self.cross_rank = 0
+        self.cross_size = 1
         self.homogeneous = True
         self._queue = CommQueue(f"hpc_dl.{self.name}", threaded)
         self.watchdog = StallWatchdog(self.name, rank, size)

@@ -87,7 +87,8 @@ class Mailbox:
         self._change = threading.Condition()
         self._messages: list[_Message] = []
         self._receives: list[Receive] = []
-        self.aborted, self.reason = False, ""
+        self.aborted = False
+        self.reason = ""
 
     def put(self, source: int, tag: int, payload: bytes | Bytes) -> None:
         """Deliver a message to a pending receive, or queue it."""
@@ -176,8 +177,10 @@ class Receive:
     """Handle of a posted receive."""
 
     def __init__(self, mailbox: Mailbox, buffer: Bytes, source: int, tag: int):
-        self.source, self.tag = source, tag
-        self._mailbox, self._buffer = mailbox, buffer
+        self.source = source
+        self.tag = tag
+        self._mailbox = mailbox
+        self._buffer = buffer
         self.message: _Message | None = None
 
     def complete(self, message: "_Message") -> None:

@@ -87,7 +87,8 @@ class HostShards:
 
     def _share_memory(self, comm: Communicator) -> None:
         """Set up shared memory within each node; if that fails, treat every rank as a node."""
-        node, cross = comm, None
+        node = comm
+        cross = None
         if len(self._nodes) > 1:
             place = next(
                 (n, r.index(comm.rank)) for n, r in enumerate(self._nodes) if comm.rank in r
@@ -106,7 +107,9 @@ class HostShards:
             )
             barrier = None
         if CommunicatorGroup(comm).all(barrier is not None):
-            self._group, self._barrier, self._cross = group, barrier, cross
+            self._group = group
+            self._barrier = barrier
+            self._cross = cross
         else:
             self._nodes = [[rank] for rank in range(comm.size)]
 
@@ -199,7 +202,8 @@ class AllReduceShards:
         Args:
             allocate: Returns a zeroed flat array or device tensor of this many bytes.
         """
-        self._comm, self._allocate = comm, allocate
+        self._comm = comm
+        self._allocate = allocate
 
     def allocate(self, nbytes: int) -> Buffer:
         """Return a zeroed byte buffer."""
@@ -236,7 +240,8 @@ class PrivateHostBuffers:
         """Overwrite the ranges of the other ranks with their values."""
         if not any(ranges):
             return
-        comm, own = self._comm, buffer.own
+        comm = self._comm
+        own = buffer.own
         if comm.size > MAX_EXCHANGING_RANKS:
             # Use a copy, because the survivors of a rank failure need their shards to try again.
             own[:] = _gather_by_allreduce(comm, concatenate([own]), ranges[comm.rank])
@@ -303,7 +308,9 @@ class CommunicatorGroup:
     """Adapts a communicator to the ``NodeGroup`` protocol."""
 
     def __init__(self, comm: Communicator):
-        self.rank, self.size, self._comm = comm.rank, comm.size, comm
+        self.rank = comm.rank
+        self.size = comm.size
+        self._comm = comm
 
     def broadcast(self, text: bytes) -> bytes:
         """Return the text of rank 0."""

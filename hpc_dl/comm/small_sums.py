@@ -10,7 +10,8 @@ from hpc_dl.comm.protocol import Array, Op
 from hpc_dl.comm.shm.collectives import QUICK_TYPES, SMALL_BYTES
 
 # An enum attribute lookup costs as much as all the other checks together.
-_SUM, _AVERAGE = Op.SUM, Op.AVERAGE
+_SUM = Op.SUM
+_AVERAGE = Op.AVERAGE
 
 
 def is_small(x: Array) -> bool:

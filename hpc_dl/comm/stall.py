@@ -69,7 +69,9 @@ class StallWatchdog:
         self.on_missing_ranks: Callable[[str], object] = _report_and_end
         """Called with a report if this rank is waiting for a rank that has exited."""
         self._checks: list[Callable[[float], str]] = []
-        self._name, self.rank, self.size = name, rank, size
+        self._name = name
+        self.rank = rank
+        self.size = size
         self._current: tuple[str, Any] | None = None
         self._on_device: deque[_DeviceCall] = deque()
         self._calls, self._created = 0, next(_creation_order)
@@ -296,7 +298,8 @@ class ArrivalCounters:
 
     def __init__(self, counters: Sequence[memoryview], ranks: Sequence[int], own: int):
         """Wrap one int64 counter for each of ``ranks``; ``own`` is the index of this rank."""
-        self._counters, self._ranks = counters, ranks
+        self._counters = counters
+        self._ranks = ranks
         self._own, self._rank = counters[own], ranks[own]
         self.several = len(ranks) > 1
         """Whether the node has other ranks, too."""

@@ -90,7 +90,9 @@ def check_optimizer(optimizer: OptimizerTraits, policy: Policy) -> tuple[Policy,
         if errors:
             raise OptionError(f"{errors[0]}. {_ANYWAY}")
         return policy, warnings
-    fitting, warnings, reason = [], [], ""
+    fitting = []
+    warnings = []
+    reason = ""
     candidates = policy.auto.candidates
     if candidates == Auto().candidates:
         candidates = default_candidates(optimizer.family)

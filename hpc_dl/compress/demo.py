@@ -123,7 +123,8 @@ class Demo(FusedSparsifier):
             if piece.whole:
                 coefficients = scratch[: len(whole)]
                 np.matmul(_chunks(whole), waves.T, out=_chunks(coefficients))
-                basis, rest = waves, whole
+                basis = waves
+                rest = whole
             else:
                 coefficients = np.zeros(CHUNK, np.float32)
                 coefficients[: len(whole)] = whole

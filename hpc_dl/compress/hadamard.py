@@ -147,7 +147,8 @@ def _recover(
         for j in range(fitted):
             smallest += measured[j] * measured[j]
         done = TOLERANCE * smallest
-        product, square = 0.0, 0.0
+        product = 0.0
+        square = 0.0
         for _ in range(steps):
             # Transform the residual back.
             a[:] = 0
@@ -230,7 +231,8 @@ def _recover(
             best[:] = 0
             for t in range(count):
                 best[support[t]] = solution[t]
-            product, square = 0.0, 0.0
+            product = 0.0
+            square = 0.0
             for j in range(fitted, kept):
                 guess = measured[j] - residual[j]
                 product += measured[j] * guess

@@ -30,7 +30,9 @@ from hpc_dl.errors import OptionError
 
 #: The range of a block: from its minimum to its maximum, or symmetric around zero up to its largest
 #: magnitude or its Euclidean norm.
-MIN_MAX, MAX, L2 = 0, 1, 2
+MIN_MAX = 0
+MAX = 1
+L2 = 2
 _ONE, _HALF, _NOTHING = np.float32(1), np.float32(0.5), np.float32(0)
 _MAGNITUDE = np.int32(0x7FFFFFFF)
 _NORMS = {"max": MAX, "l2": L2}
@@ -250,7 +252,9 @@ def _encode(
         ends[0] = low ^ ((low >> np.int32(31)) & _MAGNITUDE)
         ends[1] = high ^ ((high >> np.int32(31)) & _MAGNITUDE)
         least, largest = max(bounds[0], -LIMIT), min(bounds[1], LIMIT)
-        middle, reach, shifted = _NOTHING, half, False
+        middle = _NOTHING
+        reach = half
+        shifted = False
         if kind == MIN_MAX:
             middle = largest * _HALF + least * _HALF
             radius = largest * _HALF - least * _HALF
@@ -285,11 +289,13 @@ def _encode(
             inverse = _ONE / step
         else:
             step = _NOTHING
-        origin, origin_code = middle, half
+        origin = middle
+        origin_code = half
         if shifted:
             origin, origin_code = _NOTHING, np.rint(half - middle * inverse)
             middle = step * (half - origin_code)
-        middles[number], steps[number] = middle, step
+        middles[number] = middle
+        steps[number] = step
 
         if random:
             for i in range(count):
@@ -367,11 +373,13 @@ def _encode_reference(
         middle, step, reach, shifted = _range(values, kind, half, random)
         inverse = _ONE / step if step > TINY else _NOTHING
         step = step if step > TINY else _NOTHING
-        origin, origin_code = middle, half
+        origin = middle
+        origin_code = half
         if shifted:
             origin, origin_code = _NOTHING, np.rint(half - middle * inverse)
             middle = step * (half - origin_code)
-        middles[number], steps[number] = middle, step
+        middles[number] = middle
+        steps[number] = step
         draws = uniform(int(key), len(values), start) if random else _HALF
         v = (values - origin) * inverse + origin_code
         v = np.clip(v, half - reach, half + reach)

@@ -133,7 +133,8 @@ def _select(where: str, method: Callable[..., Any], x: Any, *args: Any) -> Any:
     chosen = method(x, *args)
     if not (hasattr(chosen, "indices") and hasattr(chosen, "values")):
         raise _error(where, f"returned {_describe(chosen)}", "select")
-    indices, values = chosen.indices, chosen.values
+    indices = chosen.indices
+    values = chosen.values
     if not _is_flat(indices, np.int32):
         problem = f"{_describe(indices)} as indices; use indices.astype(np.int32)"
     elif not _is_flat(values, np.float32) or len(values) != len(indices):

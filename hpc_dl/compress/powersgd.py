@@ -277,7 +277,8 @@ class _FactorLayout(NamedTuple):
 
 
 def _views(flat: Any, shapes: list[tuple[int, int]]) -> list[Any]:
-    views, end = [], 0
+    views = []
+    end = 0
     for rows, columns in shapes:
         start, end = end, end + rows * columns
         views.append(flat[start:end].reshape(rows, columns))
@@ -287,7 +288,9 @@ def _views(flat: Any, shapes: list[tuple[int, int]]) -> list[Any]:
 @functools.lru_cache(maxsize=1024)
 def layout_of(unit: Unit, rank: int) -> _FactorLayout:
     """Decide which parameters of a unit are factorized, and lay out their P and Q."""
-    matrices, dense, end = [], [], 0
+    matrices = []
+    dense = []
+    end = 0
     for segment in unit.segments:
         if len(segment.shape) < 2 or segment.size == 0:
             continue

@@ -104,7 +104,8 @@ def keep_order(loader: Iterable[T], warn: bool) -> Iterable[T]:
     given: Any = loader
     tf = sys.modules.get("tensorflow")
     if getattr(given, "in_order", True) is False:
-        option, given.in_order = "in_order=False", True
+        option = "in_order=False"
+        given.in_order = True
     elif (
         tf is not None
         and isinstance(given, tf.data.Dataset)

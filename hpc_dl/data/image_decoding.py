@@ -30,7 +30,8 @@ CENTRE_PART = 224 / 256
 #: baseline, extended and progressive frame headers; the start of scan; and segments that can be
 #: skipped: Huffman and quantization tables, restart interval, JFIF, color profile and comment.
 _JPEG_SEGMENT = struct.Struct(">HH")
-_JPEG_FRAMES, _JPEG_SCAN = (0xFFC0, 0xFFC1, 0xFFC2), 0xFFDA
+_JPEG_FRAMES = (0xFFC0, 0xFFC1, 0xFFC2)
+_JPEG_SCAN = 0xFFDA
 _JPEG_OTHERS = frozenset((0xFFC4, 0xFFDB, 0xFFDD, 0xFFE0, 0xFFE2, 0xFFFE))
 
 
@@ -102,7 +103,8 @@ def _plain_jpeg_size(content: bytes) -> tuple[int, int] | None:
     """Return the width and height of an 8-bit RGB JPEG without EXIF data, or else None."""
     if not content.startswith(b"\xff\xd8"):
         return None
-    at, size = 2, None
+    at = 2
+    size = None
     while at + 10 <= len(content):
         marker, length = _JPEG_SEGMENT.unpack_from(content, at)
         if marker == _JPEG_SCAN:

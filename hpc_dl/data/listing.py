@@ -210,7 +210,8 @@ def _scan(folder: Path) -> tuple[list[os.DirEntry[str]], list[str]]:
         raise DataError(
             f"{folder}: cannot be read ({error.strerror}); fix its permissions, or remove it"
         ) from error
-    folders, files = [], []
+    folders = []
+    files = []
     for entry in shown:
         # DirEntry.is_dir raises for a link that cannot be resolved.
         is_folder = os.path.isdir(entry) if entry.is_symlink() else entry.is_dir()

@@ -21,8 +21,10 @@ from hpc_dl.data.images import ArrayImages, Split, normalised
 from hpc_dl.errors import DataError
 
 #: Mean and deviation of MNIST's training pixels, scaled to 0..1.
-MEAN, DEVIATION = 0.1307, 0.3081
-_SEPARATORS, _ENDINGS = "-.", ("", ".gz")
+MEAN = 0.1307
+DEVIATION = 0.3081
+_SEPARATORS = "-."
+_ENDINGS = ("", ".gz")
 #: Directories in which torchvision puts the files.
 _PLACES = ("", "raw", "MNIST/raw")
 _TYPES = {0x08: ">u1", 0x09: ">i1", 0x0B: ">i2", 0x0C: ">i4", 0x0D: ">f4", 0x0E: ">f8"}

@@ -30,7 +30,8 @@ FLOPS_PER_STEP = "HPC_DL_FLOPS_PER_STEP"
 SAMPLED_RANKS = 8
 #: The seconds between two readings of the clock, and the maximum between two writes. A killed rank
 #: loses at most these seconds or 1 % of its ledger, whichever is less.
-INTERVAL, MAX_WRITE_INTERVAL = 1.0, 10.0
+INTERVAL = 1.0
+MAX_WRITE_INTERVAL = 10.0
 #: Seconds that an exiting rank waits for its last write.
 _EXIT_TIMEOUT = 2.0
 
@@ -176,7 +177,9 @@ class Accountant:
     def run(self) -> None:
         """Read the clock and write the ledger until `close`. No error reaches the script."""
         has_valid_settings = self._read_settings()
-        due, saves, is_last = 0.0, None, False
+        due = 0.0
+        saves = None
+        is_last = False
         while not is_last:
             self._wake.clear()
             is_last = self._closed

@@ -49,7 +49,8 @@ _SILENT_SECONDS = 4.0
 #: have killed a stuck monitor, which closes its connection.
 _DEAD_SECONDS = (ABANDON_TICKS + 5) * TICK
 #: Seconds that nodes get to take their stacks, and the file system to store a diagnosis.
-_SURVEY_TIMEOUT, _WRITE_TIMEOUT = 30.0, 10.0
+_SURVEY_TIMEOUT = 30.0
+_WRITE_TIMEOUT = 10.0
 #: Seconds for the last line to reach the launcher before the ranks are killed.
 _PRINT_SECONDS = 0.3
 
@@ -58,7 +59,8 @@ class _Node:
     """The coordinator's view of one node monitor."""
 
     def __init__(self, channel: Channel, now: float) -> None:
-        self.channel, self.heard = channel, now
+        self.channel = channel
+        self.heard = now
         self.host = ""
         self.ranks: list[list[int]] = []
         """The rank and the member number of each of its ranks."""
@@ -109,7 +111,9 @@ class Coordinator:
         """The hang for which the job was ended. It is set before any rank is killed."""
         self.reports: dict[str, dict[str, Any]] = {}
         """The latest values of the node observers, by host and name."""
-        self._size, self._evict, self._is_paused = size, evict, is_paused
+        self._size = size
+        self._evict = evict
+        self._is_paused = is_paused
         self._detector = StallDetector(hang_timeout(environ))
         self._waits = WaitDetector(step_timeout(environ))
         self._environ = environ
@@ -122,7 +126,8 @@ class Coordinator:
         self._addresses: dict[str, set[str]] = {}
         self._accepted = queue.SimpleQueue[socket.socket]()
         self._warnings = queue.SimpleQueue[str]()
-        self._interval, self._surveys = TICK, 0
+        self._interval = TICK
+        self._surveys = 0
         self._hang: Hang | None = None
         #: The progress after which that hang began.
         self._stalled_at = 0.0
@@ -383,7 +388,8 @@ class Coordinator:
         self._say(f"the job has continued after {seconds:.0f} s; it was not hung")
 
     def _investigate(self) -> None:
-        detector, since = self._detector, self._detector.last_progress
+        detector = self._detector
+        since = self._detector.last_progress
         nodes, missing = self._survey()
         if detector.last_progress > since or not self._is_open:
             return

@@ -8,11 +8,13 @@ import math
 from collections import deque
 
 #: The shortest pause that is diagnosed, in seconds: during training, and before its first step.
-STALL_SECONDS, START_SECONDS = 8.0, 60.0
+STALL_SECONDS = 8.0
+START_SECONDS = 60.0
 #: A pause is unusual once it is this many times as long as the longest recent one.
 _FACTOR = 2.0
 #: The longest pause that can become usual, and the seconds after which a pause is forgotten.
-_LONGEST_USUAL, _MEMORY = 300.0, 3600.0
+_LONGEST_USUAL = 300.0
+_MEMORY = 3600.0
 #: Work in the background takes a few samples to show, so shorter timeouts are raised to this.
 MIN_TIMEOUT = 5.0
 #: The shortest wait for a busy rank that is reported, in seconds.

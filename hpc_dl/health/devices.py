@@ -252,7 +252,8 @@ def _find_amd_gpus(kernel: Path, warn: Warn) -> Found | None:
         number = _read(path)  # It is unreadable if the GPU belongs to another job.
         if number in ("", "0"):
             continue
-        errors, fault = 0, ""
+        errors = 0
+        fault = ""
         properties = _read(path.with_name("properties"))
         if minor := re.search(r"^drm_render_minor (\d+)", properties, re.MULTILINE):
             ras = Path(os.path.normpath(kernel / f"../../../../drm/renderD{minor[1]}/device/ras"))

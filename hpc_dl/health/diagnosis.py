@@ -107,7 +107,9 @@ def _blame_network(
             peers = sorted({host for link in links for host in link} - set(faulty)) or others
             text = f"the link between {_listed(faulty)} and {_listed(peers)} has been down"
         else:
-            kind, faulty, hosts = "node", silent, silent
+            kind = "node"
+            faulty = silent
+            hosts = silent
             text = f"{_listed(silent)} {_verb(silent, 'has', 'have')} been unreachable or frozen"
     elif down and (all_wait or links):
         faulty = hosts = [node.host for node in down]

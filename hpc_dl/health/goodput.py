@@ -13,8 +13,13 @@ from typing import NamedTuple
 from hpc_dl.core.averages import mean
 from hpc_dl.health.ledger import Ledger, LedgerInterval
 
-TRAINING, START_UP, DATA, WAITING = "training", "start-up", "data loading", "waiting"
-CHECKPOINTS, REPEATED, HANGS = "checkpoints", "repeated steps", "hangs"
+TRAINING = "training"
+START_UP = "start-up"
+DATA = "data loading"
+WAITING = "waiting"
+CHECKPOINTS = "checkpoints"
+REPEATED = "repeated steps"
+HANGS = "hangs"
 CATEGORIES = (TRAINING, START_UP, DATA, WAITING, CHECKPOINTS, REPEATED, HANGS)
 #: An elastic job that regains a rank within this many seconds was starting a replacement.
 REPLACEMENT_SECONDS = 600.0
@@ -201,7 +206,8 @@ def find_lost_work(ledgers: Sequence[Ledger]) -> tuple[list[Period], list[str]]:
     which the newest file that it loads was written, or else starts over.
     """
     saves = sorted(save for ledger in ledgers for save in ledger.saves)
-    lost, notes = [], []
+    lost = []
+    notes = []
     for ledger in ledgers:
         for at, step in ledger.restores:
             if at > (ledger.last_step or 0.0):  # It loaded a checkpoint only to evaluate it.

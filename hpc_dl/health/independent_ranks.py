@@ -13,7 +13,8 @@ from hpc_dl.health import instrumentation, probe
 from hpc_dl.health.instrumentation import observed
 
 #: A script may warm up before it connects, so it must train for this many steps and seconds.
-_STEPS, _SECONDS = 10, 20.0
+_STEPS = 10
+_SECONDS = 20.0
 #: Modules that a script imports only in order to communicate.
 _COMMUNICATORS = ("hpc_dl.comm", "horovod", "mpi4py.MPI", "torch_xla", "cupyx.distributed")
 #: Attributes of other modules that are set once they have connected. Unlike ``is_initialized()``,
@@ -45,7 +46,8 @@ class IndependenceCheck:
     def __init__(self) -> None:
         self.is_settled = False
         """Whether there is nothing left to say. Set it after a more specific warning."""
-        self._size, self._process = 0, 0
+        self._size = 0
+        self._process = 0
         self._began: float | None = None
 
     def start(self, rank: int, size: int) -> None:

@@ -102,7 +102,8 @@ _MAX_CONFIGURATIONS = 100_000
 _MAX_FRAMES = 200
 #: The name that Horovod's threads are given.
 HOROVOD_THREAD = "hpc-dl horovod"
-_PR_SET_NAME, _PR_GET_NAME = 15, 16
+_PR_SET_NAME = 15
+_PR_GET_NAME = 16
 _SAVES = "the timing of checkpoints and their protection from being overwritten"
 
 

@@ -11,7 +11,8 @@ from hpc_dl.core import processes
 
 #: A peer is unreachable after this many unanswered retransmissions or probes in a row.
 _RETRIES = 3
-_ESTABLISHED, _CONNECTING = "01", "02"
+_ESTABLISHED = "01"
+_CONNECTING = "02"
 
 
 def own_addresses() -> list[str]:

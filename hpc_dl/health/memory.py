@@ -25,14 +25,19 @@ from hpc_dl.health.memory_usage import ROOT, DeviceMemoryUsage, Limit
 MEMORY, OOM_KILL = Path("health", "memory.json"), Path(run_files.OOM_KILL)
 #: A node is near its limit above this fraction of it. It is also near it above the second fraction,
 #: if it is growing steadily and would reach the limit within this many seconds.
-NEAR, NEAR_IF_GROWING, FORECAST_SECONDS = 0.9, 0.6, 60.0
+NEAR = 0.9
+NEAR_IF_GROWING = 0.6
+FORECAST_SECONDS = 60.0
 #: Growth is steady if it shows in this many of the intervals between the latest samples. A start-up
 #: grows in a few large steps, and a leak pauses during a long step or on a busy machine.
-_STEADY_INTERVALS, _LATEST_SAMPLES = 4, 9
+_STEADY_INTERVALS = 4
+_LATEST_SAMPLES = 9
 #: The samples to keep of each process, and the fraction of the limit that counts as growth.
-_HISTORY, _LEAST_GROWTH = 256, 0.01
+_HISTORY = 256
+_LEAST_GROWTH = 0.01
 #: The fraction of a core to spend on measuring processes, and the longest burst in seconds.
-_DUTY, _BURST = 0.01, 0.25
+_DUTY = 0.01
+_BURST = 0.25
 #: Seconds that a killed process may take to release its memory.
 _EXIT_SECONDS = 10.0
 _KILLED_WORKER = re.compile(r"DataLoader worker \(pid(?:\(s\))? ([\d, ]+)\) (?:is killed|exited)")
@@ -122,7 +127,9 @@ class MemoryWatch:
         now: Callable[[], float] = time.monotonic,
         cpu: Callable[[], float] = time.thread_time,
     ) -> None:
-        self._root, self._now, self._cpu = root, now, cpu
+        self._root = root
+        self._now = now
+        self._cpu = cpu
         self._processes: dict[int, _Process] = {}
         self._usage: deque[tuple[float, int]] = deque(maxlen=_LATEST_SAMPLES)
         self._budget, self._budget_at = _BURST, now()

@@ -87,7 +87,10 @@ class NodeMonitor:
         self.host = host
         self.ranks: list[Rank] = []
         self.exited: list[Rank] = []
-        self._listener, self._size, self._environ, self._key = listener, size, environ, key
+        self._listener = listener
+        self._size = size
+        self._environ = environ
+        self._key = key
         self._selector = selectors.DefaultSelector()
         self._selector.register(listener, selectors.EVENT_READ, self._accept)
         self._observers = Observers(NODE_OBSERVERS, self.say)
@@ -184,7 +187,8 @@ class NodeMonitor:
         try:
             data, files, _, _ = socket.recv_fds(rank.link, 1 << 16, 2)
         except ConnectionError:
-            data, files = b"", []
+            data = b""
+            files = []
         rank.files += files
         if not data:
             self._remove(rank)

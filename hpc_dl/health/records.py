@@ -12,7 +12,8 @@ FOLDER = "health"
 #: cannot get them from a launcher.
 COORDINATOR = "coordinator.json"
 #: ``hpc-dl stacks`` creates ``request-NAME``, and the coordinator answers with ``answer-NAME``.
-REQUEST, ANSWER = "request-", "answer-"
+REQUEST = "request-"
+ANSWER = "answer-"
 
 Kind = Literal["rank", "mismatch", "link", "node", "unknown"]
 State = Literal["stalled", "resumed", "evicted", "ended"]

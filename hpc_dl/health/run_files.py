@@ -41,8 +41,11 @@ class RunFiles:
     ) -> None:
         self.requests = queue.SimpleQueue[str]()
         """The names of the requests for stacks that have not been answered."""
-        self.run, self._chosen = run, chosen
-        self._contact, self._reports, self._warn = contact, reports, warn
+        self.run = run
+        self._chosen = chosen
+        self._contact = contact
+        self._reports = reports
+        self._warn = warn
         self._observers = Observers(JOB_OBSERVERS, warn)
         self._tasks = queue.SimpleQueue[tuple[Callable[[Path], object], threading.Event]]()
         self._is_announced = self._is_closing = False

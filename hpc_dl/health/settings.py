@@ -15,7 +15,8 @@ from hpc_dl.errors import OptionError
 #: 0 turns the monitor off.
 ENABLED = "HPC_DL_MONITOR"
 #: The addresses and the secret of a coordinator that runs in the launcher.
-ADDRESS, SECRET = "HPC_DL_MONITOR_ADDRESS", "HPC_DL_MONITOR_SECRET"
+ADDRESS = "HPC_DL_MONITOR_ADDRESS"
+SECRET = "HPC_DL_MONITOR_SECRET"
 #: A file on the launcher's machine, in which the coordinator names the run directory that the
 #: script has chosen. It is set only if the launcher was given none.
 CHOSEN_RUN = "HPC_DL_CHOSEN_RUN_FILE"

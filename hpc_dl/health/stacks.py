@@ -17,7 +17,8 @@ from hpc_dl.health.settings import DUMP_SIGNAL
 #: The stacks of a process's threads, with the main thread first.
 Threads = list[list[Frame]]
 
-_SPY_TIMEOUT, _SIGNAL_TIMEOUT = 4.0, 1.0
+_SPY_TIMEOUT = 4.0
+_SIGNAL_TIMEOUT = 1.0
 _RUNNERS = ("runpy>", "/runpy.py", "/hpc_dl/launch/rank/script.py")
 #: The files in which the monitoring threads of a rank start.
 _OWN_THREADS = {

@@ -38,14 +38,16 @@ from hpc_dl.health.settings import (
     hang_timeout,
 )
 
-_PR_SET_NAME, _PR_SET_PTRACER = 15, 0x59616D61
+_PR_SET_NAME = 15
+_PR_SET_PTRACER = 0x59616D61
 #: Together, these are equal on all ranks of a job, and differ from those of other jobs.
 _JOB_VARIABLES = (
     *(LAUNCH_PORT, "MASTER_PORT", "SLURM_JOB_ID", "SLURM_RESTART_COUNT", "PMIX_NAMESPACE"),
     *("SLURM_JOB_RESTART_COUNT", "TORCHELASTIC_RESTART_COUNT"),
 )
 #: Attempts to reach a monitor that another rank is starting, and the seconds between them.
-_ATTEMPTS, _PAUSE = 400, 0.005
+_ATTEMPTS = 400
+_PAUSE = 0.005
 #: Seconds for a new interpreter to start a monitor, from a busy file system.
 _SPAWN_TIMEOUT = 60.0
 #: Its program. The script may have found this package through a path of its own.

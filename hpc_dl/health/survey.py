@@ -13,7 +13,8 @@ from hpc_dl.health.frames import Frame
 from hpc_dl.health.stacks import NoStacksError, Threads
 
 #: The number of concurrent py-spy processes, and the most children of a rank that are read.
-_SPIES, _MAX_CHILDREN = 8, 32
+_SPIES = 8
+_MAX_CHILDREN = 32
 
 
 class Subject(NamedTuple):
@@ -50,7 +51,8 @@ def survey(subjects: Sequence[Subject]) -> tuple[list[RankActivity], list[StackG
 
 
 def _examine(subject: Subject) -> tuple[RankActivity, Threads, list[Threads], str]:
-    reason, details = "", subject.details
+    reason = ""
+    details = subject.details
     try:
         own = stacks.spy_on(subject.pid)
     except NoStacksError as error:

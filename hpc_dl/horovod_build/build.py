@@ -52,7 +52,8 @@ def build(
     """
     if plan.cuda_mismatch:
         logging.getLogger("hpc_dl").warning("%s", plan.cuda_mismatch)
-    folder, key = request.wheel_folder, plan.key
+    folder = request.wheel_folder
+    key = plan.key
     # Without the lock, which needs write access: a shared cache may be read-only.
     found = None if request.force else wheel_cache.find_wheel(folder, key)
     if found is not None:
@@ -70,7 +71,8 @@ def build(
 def _build_locked(
     request: BuildRequest, plan: BuildPlan, environ: Mapping[str, str], progress: Progress
 ) -> CachedWheel:
-    folder, key = request.wheel_folder, plan.key
+    folder = request.wheel_folder
+    key = plan.key
     waiting = f"another build of {key.name} is under way; waiting for it"
     with wheel_cache.lock_key(folder, key, waiting):
         found = wheel_cache.find_wheel(folder, key)
@@ -318,7 +320,8 @@ def _build_error(log: Path) -> BuildError:
 
 
 #: Lines of the log shown before and after the error.
-LINES_BEFORE, LINES_AFTER = 2, 8
+LINES_BEFORE = 2
+LINES_AFTER = 8
 _LONGEST_LINE = 300
 _PROGRESS_PATTERN = re.compile(r"^\s*\[\s*(\d+)%\]")
 #: Patterns of errors, the most specific first: the compilers', cmake's, the linker's, make's, pip's

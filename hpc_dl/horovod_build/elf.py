@@ -4,8 +4,11 @@ import struct
 
 from hpc_dl.errors import BuildError
 
-_LOAD_SEGMENT, _DYNAMIC_SEGMENT = 1, 2
-_STRINGS_TAG, _RPATH_TAG, _RUNPATH_TAG = 5, 15, 29
+_LOAD_SEGMENT = 1
+_DYNAMIC_SEGMENT = 2
+_STRINGS_TAG = 5
+_RPATH_TAG = 15
+_RUNPATH_TAG = 29
 
 
 def run_paths(library: bytes) -> list[str]:

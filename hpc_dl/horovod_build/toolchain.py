@@ -330,7 +330,8 @@ def _needs_cxx20(framework: Framework) -> bool:
 def _compiler_problem(
     environ: Mapping[str, str], frameworks: Sequence[Framework] = ()
 ) -> str | None:
-    standard, oldest = "C++17", MIN_GCC
+    standard = "C++17"
+    oldest = MIN_GCC
     if framework := next(filter(_needs_cxx20, frameworks), None):
         standard, oldest = f"C++20, which {framework} needs", MIN_GCC_CXX20
     names = [environ["CXX"]] if environ.get("CXX") else _COMPILERS

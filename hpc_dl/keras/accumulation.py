@@ -55,7 +55,8 @@ class Accumulator:
     def __init__(
         self, variables: Sequence[Any], passes: int, average: bool, like: Sequence[Any] = ()
     ):
-        self._passes, self._average = passes, average
+        self._passes = passes
+        self._average = average
         self._variables = list(variables)
         self._seen: set[int] = set()
         with outside_graph():
@@ -150,7 +151,8 @@ class Accumulation:
     """Creates an ``Accumulator`` in the first pass, and keeps a loaded state until then."""
 
     def __init__(self, passes: BackwardPasses, op: Op):
-        self.passes, self._op = passes, op
+        self.passes = passes
+        self._op = op
         self._accumulator: Accumulator | None = None
         self._loaded = AccumulationState()
         """The state with which the accumulator will start."""

@@ -32,7 +32,10 @@ class DeviceRows:
     """The settings and traffic counters of one optimizer's sharded reduction on a device."""
 
     def __init__(self, group: Group, label: str, op: Op, scale: float, casts: Policy):
-        self.group, self.op, self.scale, self.casts = group, op, scale, casts
+        self.group = group
+        self.op = op
+        self.scale = scale
+        self.casts = casts
         self.call = CallSignature("gather", f"{label}.rows", op=op.value)
         self.traffic = Traffic(0, 0, 0.0)
 
@@ -58,7 +61,9 @@ class DeviceRowStep(ChunkedReduction):
         device: torch.device,
     ):
         super().__init__(parameters, chunks)
-        self._reduction, self._rows, self._device = reduction, rows, device
+        self._reduction = reduction
+        self._rows = rows
+        self._device = device
         self._sent = [reduction.casts.wire_format(*p).dtype for p in parameters]
         self._pending = deque[_Pending]()
         self._results: dict[int, torch.Tensor] = {}

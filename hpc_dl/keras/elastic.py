@@ -57,7 +57,8 @@ class TensorFlowKerasState(ObjectState):
                 "or call the model on some data"
             )
         super().__init__(**kwargs)
-        self.model, self.backend = model, backend
+        self.model = model
+        self.backend = backend
         self.optimizer = getattr(model, "optimizer", None) if optimizer is None else optimizer
         self._buffer = HostBuffer()
         self._commits = -1
@@ -204,7 +205,8 @@ class UpdateEpochStateCallback(_StateCallback):
 
     def on_train_begin(self, logs: dict[str, Any] | None = None) -> None:
         """Record how many epochs were already completed."""
-        self._before, self._first = self.state.epoch, None
+        self._before = self.state.epoch
+        self._first = None
 
     def on_epoch_begin(self, epoch: int, logs: dict[str, Any] | None = None) -> None:
         """Record Keras' first epoch number: 0, or ``initial_epoch``."""

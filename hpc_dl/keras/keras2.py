@@ -98,7 +98,9 @@ class OptimizerHooks:
             )
         check_versions("tf_keras")  # A script may import it after this package.
         _refuse_sessions()
-        self.wrapper, self._optimizer, self._passes = wrapper, optimizer, passes
+        self.wrapper = wrapper
+        self._optimizer = optimizer
+        self._passes = passes
         self._is_applying = self._reduces_later = False
         self._reduced_in: dict[int, Any] = {}
         """The graph in which each variable's gradient was reduced, until it is applied."""

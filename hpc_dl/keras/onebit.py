@@ -38,7 +38,9 @@ class SharedMomentum(keras.optimizers.Optimizer):
         super().__init__(learning_rate=learning_rate, **options)
         self.floor = floor
         self.freeze_step = freeze_step
-        self.beta_1, self.beta_2, self.epsilon = beta_1, beta_2, epsilon
+        self.beta_1 = beta_1
+        self.beta_2 = beta_2
+        self.epsilon = epsilon
         if not (0 <= beta_2 < 1 and floor >= 0):
             raise OptionError(f"beta_2={beta_2}, floor={floor}; valid: 0 <= beta_2 < 1, floor >= 0")
         if not isinstance(compression, str | Mapping):

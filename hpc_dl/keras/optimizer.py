@@ -339,8 +339,11 @@ class OptimizerWrapper:
         """
         check_momentum(optimizer)
         check_layouts()
-        self._optimizer, self._options, self._passes = optimizer, options, passes
-        self._local, self._label = local, label
+        self._optimizer = optimizer
+        self._options = options
+        self._passes = passes
+        self._local = local
+        self._label = label
         self._own_apply: Any = None if is_keras2(optimizer) else optimizer.apply
         self._accumulation = Accumulation(passes, options.op)
         self._joined: JoinedRank | None = None
@@ -737,7 +740,8 @@ class OptimizerWrapper:
     @without_autograph
     def _scale_of_residuals(self, variables: Sequence[Any]) -> Any:
         """Return a copy of the loss scale, or None if no compression state depends on one."""
-        optimizer, options = self._optimizer, self._options
+        optimizer = self._optimizer
+        options = self._options
         has_state = options.combines and compresses(host_policy(options.compression))
         if not (has_state and isinstance(optimizer, keras.optimizers.LossScaleOptimizer)):
             return None

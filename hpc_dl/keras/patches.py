@@ -56,7 +56,8 @@ def leave_reduction_to_optimizers(package: Any) -> None:
     every model in ``DistributedDataParallel`` and sum its metrics over the ranks.
     """
     trainer, get_local_result = package.Model, _local_metrics_getter()
-    initialize_ddp, get_metrics_result = trainer._initialize_ddp, trainer.get_metrics_result
+    initialize_ddp = trainer._initialize_ddp
+    get_metrics_result = trainer.get_metrics_result
 
     @functools.wraps(initialize_ddp)
     def initialize_unless_distributed(model: Any) -> None:
@@ -96,7 +97,8 @@ def reduce_evaluation_once(package: Any) -> None:
     With a ``torch.distributed`` process group, it does so after each batch, and again at the end.
     """
     trainer, get_local_result = package.Model, _local_metrics_getter()
-    evaluate, get_metrics_result = trainer.evaluate, trainer.get_metrics_result
+    evaluate = trainer.evaluate
+    get_metrics_result = trainer.get_metrics_result
     get_final_result = trainer._get_metrics_result_or_logs
     in_batches: set[int] = set()
 

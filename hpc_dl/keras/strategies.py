@@ -51,7 +51,9 @@ class StrategySteps:
         self, optimizer: Any, strategy: Strategy, options: GradientOptions, apply: ApplyFunction
     ):
         _check(optimizer, strategy, options.compression)
-        self._optimizer, self._apply, self._policy = optimizer, apply, options.compression
+        self._optimizer = optimizer
+        self._apply = apply
+        self._policy = options.compression
         self._on_server = strategy.optimizer is not Place.WORKER
         self.session = StrategySession(strategy, options.compression, options.process_set, "keras")
         self.session.warn_of_worse_loss(type(getattr(optimizer, "inner_optimizer", optimizer)))
@@ -237,7 +239,8 @@ class KerasModel(AcceleratorModel):
         self._optimizer, self._variables, self._apply = optimizer, list(variables), apply
         doubles = any(str(v.dtype) == "float64" for v in variables)
         self.dtype = np.dtype(np.float64 if doubles else np.float32)
-        segments, end = [], 0
+        segments = []
+        end = 0
         for name, v in zip(variable_names(variables), variables, strict=True):
             shape = tuple(int(n) for n in v.shape)
             segments.append(Segment(name, shape, end))

@@ -58,8 +58,11 @@ class KerasSynchronizer:
         find_rows: FindRows | None = None,
         shard: str | None = None,
     ):
-        self._find_rows, self._shard = find_rows, shard
-        self._optimizer, self._options, self._label = optimizer, options, label
+        self._find_rows = find_rows
+        self._shard = shard
+        self._optimizer = optimizer
+        self._options = options
+        self._label = label
         self._momentum = optimizer if isinstance(optimizer, SharedMomentum) else None
         self._reduction: BackendReduction | None = None
         self._group: Group | None = None
@@ -122,7 +125,8 @@ class KerasSynchronizer:
             if self._group.comm.size != group.comm.size:
                 warn_of_unused_state(saved)
                 saved = {}
-        self._group, self._saved = group, {}
+        self._group = group
+        self._saved = {}
         self._reduction = make_reduction(
             group, self._options, self._label, self._find_rows, self._shard
         )

@@ -54,8 +54,10 @@ class KerasTorchReduction:
         find_rows: FindRows | None = None,
         shard: str | None = None,
     ):
-        self._group, self._options = group, options
-        self._find_rows, self._shard = find_rows, shard
+        self._group = group
+        self._options = options
+        self._find_rows = find_rows
+        self._shard = shard
         given = options.compression
         self._policy = given if isinstance(given, Policy) else DENSE
         self._compressor = NoneCompressor if isinstance(given, Policy) else given
@@ -241,7 +243,8 @@ class KerasTorchReduction:
         Args:
             contexts: The context that a Horovod-style compressor returned for each gradient.
         """
-        results, rank = {}, self._group.comm.rank
+        results = {}
+        rank = self._group.comm.rank
         for number, (g, values) in enumerate(zip(gradients, reduced, strict=True)):
             own = as_tensor(values).to(g.value.device, g.value.dtype)
             if not self._scatters(g.value.device):

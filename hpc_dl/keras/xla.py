@@ -81,7 +81,8 @@ class CompiledStep:
     def __init__(self, model: Any, name: str):
         from tensorflow.python.autograph.impl.api import convert
 
-        self._model, self._name = model, name
+        self._model = model
+        self._name = name
         step = getattr(model, name)
         # Calls in a nested tf.function could not be postponed.
         if isinstance(step, tf.types.experimental.GenericFunction):
@@ -229,7 +230,8 @@ def _postponing(wrapper: OptimizerWrapper, calls: list[Postponed]) -> Iterator[N
         return optimizer.iterations if is_keras2(optimizer) else None
 
     if is_keras2(optimizer):
-        own_apply, own_minimize = optimizer.apply_gradients, optimizer.minimize
+        own_apply = optimizer.apply_gradients
+        own_minimize = optimizer.minimize
 
         def apply_gradients(grads_and_vars: Iterable[Any], *args: Any, **kwargs: Any) -> object:
             pairs = list(grads_and_vars)
@@ -287,7 +289,8 @@ def _padded(gradient: Any) -> Any:
     """
     if not isinstance(gradient, tf.IndexedSlices):
         return gradient
-    values, indices = gradient.values, gradient.indices
+    values = gradient.values
+    indices = gradient.indices
     rows = tf.shape(indices, tf.int64)[0]
     sizes = tf.constant([0, *(2**n for n in range(40))], tf.int64)
     missing = tf.reduce_min(tf.where(sizes >= rows, sizes, sizes[-1])) - rows

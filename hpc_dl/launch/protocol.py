@@ -35,7 +35,8 @@ STDIN = "HPC_DL_LAUNCH_STDIN"
 #: Set if stdout and stderr go to the same file, so that their order is kept.
 MERGED = "HPC_DL_LAUNCH_MERGED"
 #: The shared-memory file system, and the variable that sets Open MPI's directory in it.
-SHARED_MEMORY, SHARED_FOLDER = "/dev/shm", "OMPI_MCA_btl_sm_backing_directory"
+SHARED_MEMORY = "/dev/shm"
+SHARED_FOLDER = "OMPI_MCA_btl_sm_backing_directory"
 #: The prefix of a job's private directory there.
 SHARED_PREFIX = "hpc-dl-"
 

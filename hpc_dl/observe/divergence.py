@@ -220,7 +220,8 @@ def _first_of_last_non_finite(records: Sequence[Record]) -> tuple[str, Record, b
         precedes that record.
     """
     for name in main_losses(dict.fromkeys(name for record in records for name in record)):
-        first, follows_finite = None, False
+        first = None
+        follows_finite = False
         for record in reversed(records):
             if name in non_finite(record):
                 first = record

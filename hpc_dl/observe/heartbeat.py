@@ -23,7 +23,8 @@ from hpc_dl.observe.step_times import record_into
 from hpc_dl.observe.write_queue import write_queue
 
 #: The heartbeat interval in seconds, and the world size above which it grows proportionally.
-INTERVAL, RANKS_PER_SECOND = 1.0, 16
+INTERVAL = 1.0
+RANKS_PER_SECOND = 16
 #: A run has ended once all ranks have missed this many heartbeats.
 ENDED_INTERVALS = 60
 #: The maximum number of heartbeat files to read per refresh or liveness check.
@@ -305,7 +306,8 @@ class RunPositionWriter:
             counted: The unit of the samples.
         """
         self._path, self._epochs, self._steps = folder / POSITION, epochs, steps
-        self._clock, self._counted = clock, counted
+        self._clock = clock
+        self._counted = counted
         self._first: tuple[int, float] | None = None
         self._next = 0.0
         self._samples = 0

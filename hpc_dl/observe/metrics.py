@@ -147,7 +147,8 @@ def _append(file: FileIO, line: bytes) -> None:
 
 def _remove_incomplete_line(file: FileIO) -> None:
     end = file.seek(0, os.SEEK_END)
-    content, start = b"", end
+    content = b""
+    start = end
     while start and b"\n" not in content:
         begin = max(0, start - 4096)
         file.seek(begin)
@@ -217,7 +218,8 @@ def training_steps(records: Iterable[Mapping[str, Any]]) -> list[int]:
     [50, 50, 51]
     """
     steps: list[int] = []
-    current, epoch = 0, None
+    current = 0
+    epoch = None
     last: dict[frozenset[str], int] = {}
     for record in records:
         step = int(record["step"]) if is_number(record.get("step")) else 0

@@ -13,8 +13,10 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
 
-_TRAIN, _TEST = "#2a6fbb", "#d1495b"
-_INK, _FAINT = "#333333", "#dddddd"
+_TRAIN = "#2a6fbb"
+_TEST = "#d1495b"
+_INK = "#333333"
+_FAINT = "#dddddd"
 #: A colorblind-safe palette (Okabe and Ito, 2008).
 _COLOURS = ("#0072b2", "#d55e00", "#009e73", "#cc79a7", "#e69f00", "#56b4e9", "#000000")
 _OTHERS = "#bbbbbb"
@@ -22,7 +24,8 @@ _OTHERS = "#bbbbbb"
 _MAX_LABEL = 70
 Records = Sequence[Mapping[str, Any]]
 
-_MEASURED, _IDEAL = "#2a6fbb", "#999999"
+_MEASURED = "#2a6fbb"
+_IDEAL = "#999999"
 
 
 def check_matplotlib() -> None:

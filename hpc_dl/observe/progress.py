@@ -23,7 +23,8 @@ BAR_METRICS = ("loss", "accuracy", "images_per_second", "tokens_per_second")
 Values = Mapping[str, Any]
 
 #: Seconds between log lines, early and late in a run. A loop may report thousands of steps.
-FIRST_PAUSE, LONGEST_PAUSE = 10.0, 60.0
+FIRST_PAUSE = 10.0
+LONGEST_PAUSE = 60.0
 
 
 def format_metrics(values: Values) -> str:
@@ -83,7 +84,8 @@ class Progress(_Display):
     """Shows the progress of ``epochs`` epochs of ``steps`` steps; a log gets one line per epoch."""
 
     def __init__(self, epochs: int, steps: int, console: Console | None = None):
-        self._epochs, self._steps = epochs, steps
+        self._epochs = epochs
+        self._steps = steps
         super().__init__(console or make_console(), self._title(1), epochs * steps)
 
     def step(self, epoch: int, values: Callable[[], Values], done: int | None = None) -> None:

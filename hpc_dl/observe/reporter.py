@@ -27,7 +27,8 @@ from hpc_dl.observe.write_queue import write_queue
 log = logging.getLogger("hpc_dl")
 #: The first `ALL_RECORDED` reports of a set of metrics are all recorded; later ones at most once
 #: per `PAUSE` seconds.
-ALL_RECORDED, PAUSE = 1000, 1.0
+ALL_RECORDED = 1000
+PAUSE = 1.0
 #: Keys of a record that the recorder sets. A metric of such a name gets the prefix `RENAMED`.
 _RESERVED = ("seconds", "steps_per_second", NON_FINITE)
 RENAMED = "reported_"
@@ -67,11 +68,13 @@ class Reporter:
         """Update this rank's number and the world size, if they have changed."""
         if (rank, size) == (self._rank, self._size):
             return
-        self._rank, self._size = rank, size
+        self._rank = rank
+        self._size = size
         self._set_up()
 
     def _set_up(self) -> None:
-        rank, size = self._rank, self._size
+        rank = self._rank
+        size = self._size
         if rank == 0 and self.recorder is None:
             try:
                 with without_waiting():
@@ -116,7 +119,8 @@ class Reporter:
         steps = 0
         if self._has_reported:
             steps = done - self._step if done >= self._step else 1
-        self._step, self._has_reported = done, True
+        self._step = done
+        self._has_reported = True
         if self._rank == 0 and self.recorder is None and time.monotonic() >= self._next_attempt:
             self._set_up()
         if self._heartbeat is not None:
@@ -159,7 +163,8 @@ class ReportRecorder:
         """
         script = Path(sys.argv[0] if sys.argv else "").stem or "run"
         self.folder = make_run_folder(folder, script, goes_on=True).absolute()
-        self._script, self._is_start = script, is_start
+        self._script = script
+        self._is_start = is_start
         self.ranks = 1
         self._has_resumed = False
         self._recorder = RunRecorder(self.folder)
@@ -228,7 +233,9 @@ class ReportRecorder:
         if step < self._step:
             self._last.clear()
         self._last[names] = step
-        self._step, self._steps, self._epoch = step, steps, epoch
+        self._step = step
+        self._steps = steps
+        self._epoch = epoch
         self._latest.update(values)
         if given is not None:
             self._write(names, values, at_once=step == steps)

@@ -280,7 +280,8 @@ class Stopwatch:
 
     def pause(self) -> None:
         """Stop the stopwatch if it is running."""
-        self._sum, self._since = self.seconds, None
+        self._sum = self.seconds
+        self._since = None
 
     @property
     def seconds(self) -> float:

@@ -10,7 +10,9 @@ from pathlib import Path
 from hpc_dl.core.retries import retry
 from hpc_dl.errors import OptionError
 
-METRICS, SUMMARY, CURVE = "metrics.jsonl", "summary.json", "curve.png"
+METRICS = "metrics.jsonl"
+SUMMARY = "summary.json"
+CURVE = "curve.png"
 STARTS = "starts.jsonl"
 #: The exit code and failure message of a job that was launched without Slurm.
 END = "end.json"

@@ -179,7 +179,8 @@ class SlowRankWatch:
             self._others += 1
             if self._others < COMPARISONS:
                 return False
-            self.slow, self._found = None, []
+            self.slow = None
+            self._found = []
             return True
         else:
             found.clear()

@@ -16,14 +16,19 @@ from hpc_dl.observe.divergence import NON_FINITE, non_finite
 from hpc_dl.observe.metrics import is_number, training_steps
 
 #: The chart size in pixels, chosen so that text stays readable on narrow screens.
-WIDTH, HEIGHT = 380, 210
-_LEFT, _RIGHT, _TOP, _BOTTOM = 48, 20, 8, 34
+WIDTH = 380
+HEIGHT = 210
+_LEFT = 48
+_RIGHT = 20
+_TOP = 8
+_BOTTOM = 34
 #: A longer line is downsampled to this many means, drawn over a band from minimum to maximum.
 _MOST_POINTS = 150
 Point = tuple[float, float]
 
 #: The maximum number of charts, which bounds the size of the page, and of lines in each.
-MOST_CHARTS, MOST_LINES = 48, 5
+MOST_CHARTS = 48
+MOST_LINES = 5
 #: The loss is also drawn on a log scale if its largest value is this many times its smallest.
 LOG_RATIO = 10
 #: Metrics that differ only in this prefix share a chart.
@@ -116,7 +121,8 @@ def stacked_bar(parts: Mapping[str, float], longest: float) -> Markup:
         parts: The length of each segment, by name.
         longest: The total length that fills the bar's width.
     """
-    drawn, begin = [], 0.0
+    drawn = []
+    begin = 0.0
     for name, value in parts.items():
         length = 100 * max(0.0, value) / longest if longest > 0 else 0.0
         drawn.append(
@@ -316,7 +322,8 @@ def _places(records: Records) -> tuple[str, list[float]]:
 
 def _waiting(records: Records, places: Sequence[float]) -> list[Point]:
     """Return the fraction of each epoch in which rank 0 waited, if the job measured it."""
-    found, before = [], (0.0, 0.0)
+    found = []
+    before = (0.0, 0.0)
     for place, record in zip(places, records, strict=True):
         waited, seconds = record.get("wait_seconds"), record.get("seconds")
         if not is_number(waited) or not is_number(seconds):

@@ -25,7 +25,8 @@ from hpc_dl.core.stopping import shutdown
 
 log = logging.getLogger("hpc_dl")
 #: Seconds between two writes to a tracker. While it fails, the pause doubles up to the limit.
-FIRST_PAUSE, LONGEST_PAUSE = 1.0, 60.0
+FIRST_PAUSE = 1.0
+LONGEST_PAUSE = 60.0
 #: Schedulers and terminals send these to all processes of a job, whose last records are still due.
 _STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 #: The child's program. It also searches the paths that the script has added.
@@ -160,7 +161,8 @@ def deliver(
     """Write entries in batches until the run has ended, and keep them while the tracker fails."""
     tracker: Tracker | None = None
     entries: list[TrackerEntry] = []
-    pause, is_last = FIRST_PAUSE, False
+    pause = FIRST_PAUSE
+    is_last = False
     while not is_last:
         is_last, was_open = has_ended.is_set(), tracker is not None
         entries += [arrived.get() for _ in range(arrived.qsize())]
@@ -178,5 +180,6 @@ def deliver(
                 print(message, file=sys.stderr, flush=True)
             tracker, pause = None, min(2 * pause, LONGEST_PAUSE)
         else:
-            entries, pause = [], FIRST_PAUSE
+            entries = []
+            pause = FIRST_PAUSE
         has_ended.wait(pause)

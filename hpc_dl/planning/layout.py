@@ -195,7 +195,8 @@ def predict_step(
 
 def _gather_in_node(model: ModelSize, cluster: Cluster, load: StepLoad) -> _Transfer:
     """Model HSDP's all-gathers for forward and backward, and its reduce-scatter."""
-    precision, shards = model.precision, cluster.per_node
+    precision = model.precision
+    shards = cluster.per_node
     each = 2 * (precision.copy or precision.weight) + precision.gradient
     nbytes = model.passes * model.params * each * (shards - 1) / shards
     return _Transfer(nbytes, nbytes / cluster.node_bandwidth, load.compute)
@@ -288,7 +289,8 @@ def compare(
         return tuple(found)
 
     def fewest() -> int | None:
-        model, per_node = scenario.model, scenario.cluster.per_node
+        model = scenario.model
+        per_node = scenario.cluster.per_node
         for ranks in range(per_node, MOST_RANKS + 1, per_node):
             cluster = scenario.cluster._replace(ranks=ranks)
             each = layouts(model, cluster, microbatches)

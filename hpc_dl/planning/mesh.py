@@ -129,7 +129,8 @@ def _loss_bytes(model: Transformer, tokens: float, tensor: int) -> float:
 
 def _score_bytes(training: Training) -> tuple[float, float]:
     """Return what unfused attention saves per token and block, and what its backward adds."""
-    model, element = training.model, training.element
+    model = training.model
+    element = training.element
     scores = model.unfused_heads * training.context
     # The softmax is computed in float32, and then cast.
     saved = MASTER if element == MASTER else MASTER + element
@@ -140,7 +141,9 @@ def _score_bytes(training: Training) -> tuple[float, float]:
 
 def _moments(training: Training, layout: MeshLayout, stage: int) -> Iterator[MemoryUse]:
     """Yield a rank's memory at the moments of backward at which it may peak."""
-    model, degrees, element = training.model, layout.degrees, training.element
+    model = training.model
+    degrees = layout.degrees
+    element = training.element
     layers, is_last = model.layers // degrees.pipeline, stage == degrees.pipeline - 1
     block, outer = (model.block + model.adapter) / degrees.tensor, _outer(model, degrees, stage)
     trained, trained_outer = (
@@ -205,7 +208,8 @@ def _moments(training: Training, layout: MeshLayout, stage: int) -> Iterator[Mem
 
 def _replicated_moments(training: Training, layout: MeshLayout) -> Iterator[MemoryUse]:
     """Yield the memory of a model under autocast and ``DistributedOptimizer`` at its peaks."""
-    model, element = training.model, training.element
+    model = training.model
+    element = training.element
     trained = model.layers * model.adapter or model.params
     masters, is_cast = MASTER * trained, element != MASTER
     weights = masters + element * model.params if model.adapter else masters
@@ -233,7 +237,9 @@ def _replicated_moments(training: Training, layout: MeshLayout) -> Iterator[Memo
 
 def mesh_step(training: Training, layout: MeshLayout, cluster: Cluster) -> Prediction:
     """Predict a step, in which only FSDP's collectives overlap with computation."""
-    model, element, count = training.model, training.element, layout.microbatches
+    model = training.model
+    element = training.element
+    count = layout.microbatches
     stages, tensor, shard, replicas = layout.degrees
     layers, tokens = model.layers // stages, count * layout.sequences * training.context
     params = layers * model.block / tensor + _outer(model, layout.degrees, stages - 1)

@@ -27,7 +27,8 @@ from hpc_dl.preflight.sums import make_pattern
 #: The maximum ratio of a node's all-reduce time to the median.
 MAX_SLOWDOWN = 3.0
 #: Fractions of the expected bandwidth below which the preflight warns, and stops the job.
-LOW_FRACTION, MIN_FRACTION = 0.5, 0.1
+LOW_FRACTION = 0.5
+MIN_FRACTION = 0.1
 #: The message sizes in bytes. Those above ``_HOST_BYTES`` are only needed to saturate GPU networks.
 _SIZES, _HOST_BYTES = (1 << 20, 4 << 20, 16 << 20, 64 << 20, 256 << 20), 16 << 20
 _DTYPES: Mapping[str, np.dtype[Any]] = {
@@ -36,11 +37,14 @@ _DTYPES: Mapping[str, np.dtype[Any]] = {
 }
 #: Each size is repeated, and the fastest time counts. A size that takes this long is the last one.
 #: A thorough measurement goes on to larger sizes, where the latency of a busy node matters less.
-_REPEATS, _LONG_SECONDS, _THOROUGH_SECONDS = 5, 0.05, 0.15
+_REPEATS = 5
+_LONG_SECONDS = 0.05
+_THOROUGH_SECONDS = 0.15
 #: The number of float32 elements for which `check_links` reports times (64 MB).
 COUNT = 1 << 24
 #: An all-reduce runs in this many pieces in `time_links`, and is not repeated after these seconds.
-PIECES, ENOUGH_SECONDS = 16, 0.5
+PIECES = 16
+ENOUGH_SECONDS = 0.5
 #: Seconds between checks whether another rank has failed.
 _POLL_SECONDS = 1.0
 

@@ -98,7 +98,8 @@ def _overlapping(ranks: Sequence[CoreBinding]) -> dict[int, list[int]]:
     """Group the local ranks whose masks overlap, by the union of their masks."""
     groups: dict[int, list[int]] = {}
     for number, rank in enumerate(ranks):
-        mask, members = rank.mask, [number]
+        mask = rank.mask
+        members = [number]
         for other in [other for other in groups if other & rank.mask]:
             mask |= other
             members += groups.pop(other)

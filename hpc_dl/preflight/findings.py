@@ -30,7 +30,8 @@ class Findings:
     """
 
     def __init__(self, nodes: Collection[str], ignored: Collection[str] = ()):
-        self.nodes, self._ignored = nodes, ignored
+        self.nodes = nodes
+        self._ignored = ignored
         self.warnings: dict[str, list[str]] = {}
         self.problems: dict[str, list[str]] = {}
         self.errors: dict[str, list[str]] = {}

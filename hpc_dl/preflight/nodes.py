@@ -18,7 +18,8 @@ PACKAGES = ("hpc_dl", "horovod", "keras", "mpi4py", "numpy", "tensorflow", "torc
 #: Bytes that the scratch disk should have free.
 MIN_FREE_BYTES = 1e9
 #: Free bytes in /dev/shm below which data loaders are at risk, and below which ranks fail.
-LOW_SHARED_BYTES, MIN_SHARED_BYTES = 1e9, 16e6
+LOW_SHARED_BYTES = 1e9
+MIN_SHARED_BYTES = 16e6
 #: The maximum difference between a node's clock and the median, in seconds.
 MAX_CLOCK_SKEW = 5.0
 #: The problems of each unhealthy node, by node name.

@@ -18,7 +18,8 @@ from hpc_dl.strategies.base import (
 from hpc_dl.strategies.registry import find, make, names
 
 #: Former names, which third-party strategies may import.
-Replica, Receipt = StrategyRunner, StepResult
+Replica = StrategyRunner
+Receipt = StepResult
 
 __all__ = [
     "Model",

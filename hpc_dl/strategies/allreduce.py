@@ -56,7 +56,9 @@ class AllReduceRunner(StrategyRunner):
     """Applies the same average gradient on every rank, so the weights never diverge."""
 
     def __init__(self, setting: Setting, delayed: int):
-        self._model, self._delayed, self._comm = setting.model, delayed, setting.group.comm
+        self._model = setting.model
+        self._delayed = delayed
+        self._comm = setting.group.comm
         self._device = flat.device_of(self._model)
         chunks = chunks_of(self._model, setting.policy)
         # After a rank failure, the ranks would disagree on how much of a round they have sent.
@@ -66,7 +68,8 @@ class AllReduceRunner(StrategyRunner):
         self.overlapped = OverlappedAverage(setting, chunks) if overlaps else None
         """Receives gradients during backward, if they can be overlapped."""
         self._average = self.overlapped or WeightedAverage(setting)
-        self._steps, self._version = 0, 0
+        self._steps = 0
+        self._version = 0
         self._is_reducing = False
         self._reduced: AverageResult | None = None
         """An average that no step has used yet."""
@@ -251,7 +254,8 @@ class _EarlyRound(ChunkedStep):
 
     def __init__(self, average: OverlappedAverage, chunks: Chunks, weight: float):
         super().__init__((), chunks)
-        self.weight, self._average = weight, average
+        self.weight = weight
+        self._average = average
         self._calls = OrderedCalls()
         self._calls.submit(
             average.submit, partial(average.exchange_weights, weight, False, None, (True, False))

@@ -71,8 +71,11 @@ class WeightedAverage:
                 With ``run``, it may be a subset.
             every: The number of steps per round.
         """
-        model, group = setting.model, setting.group
-        self._group, self.comm, self._segments = group, group.comm, model.unit.segments
+        model = setting.model
+        group = setting.group
+        self._group = group
+        self.comm = group.comm
+        self._segments = model.unit.segments
         check_policy(setting.policy)
         # A reducer counts rounds, of which a hundred may be the whole run.
         policy = map_default_warmups(setting.policy, lambda n: DefaultWarmup(math.ceil(n / every)))

@@ -91,7 +91,8 @@ class _ParameterCodec:
             # ``DeltaCodec`` and ``ErrorFeedback`` keep the residual, so a plain cast is enough.
             self.wire_dtype, self.scheme = self.scheme.compressor.wire_dtype, None
         self._unit = Unit.single(segment.name, segment.shape)
-        self._seed, self._rank = policy.seed, rank
+        self._seed = policy.seed
+        self._rank = rank
         if self.scheme is not None:
             self._state = self.scheme.compressor.init(self._unit)
             if isinstance(self.scheme.compressor, TensorCodec):

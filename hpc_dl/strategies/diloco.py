@@ -117,7 +117,9 @@ class SparseLoCo(Strategy):
 
 def _check_rounds(options: DiLoCo | SparseLoCo) -> None:
     """Check the options that both strategies have."""
-    every, fragments, delay = options.every, options.fragments, options.delay
+    every = options.every
+    fragments = options.fragments
+    delay = options.delay
     checks.at_least(1, every=every, fragments=fragments)
     checks.at_least(0, delay=delay)
     checks.positive(lr=options.lr)
@@ -182,7 +184,8 @@ class OuterRunner(GlobalModelRunner):
     def __init__(self, setting: Setting, options: DiLoCo | SparseLoCo, momentum: float):
         super().__init__(setting)
         self._group, self._device = setting.group, flat.device_of(self.model)
-        self._every, self._delay = options.every, options.delay
+        self._every = options.every
+        self._delay = options.delay
         self._lr, self._momentum = float(options.lr), float(momentum)
         # The monitor's probes for a slow link would send several times more than sparse rounds.
         self._probes_links = not isinstance(options, SparseLoCo)
@@ -365,7 +368,8 @@ class OuterRunner(GlobalModelRunner):
 
         That fragment is saved rather than merged, so that saving does not change the training.
         """
-        transfer, in_transit = self._transfer, None
+        transfer = self._transfer
+        in_transit = None
         if transfer is not None:
             result = self._wait(transfer)
             in_transit = {

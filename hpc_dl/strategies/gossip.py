@@ -34,7 +34,10 @@ from hpc_dl.strategies.topology import Permutation, Topology, neighbours, source
 from hpc_dl.sync import Traffic
 
 #: Message kinds: weights, an ``AdPsgd`` reply, a rank's last step, and learning rates.
-WEIGHTS, REPLY, LEAVING, RATES = 1, 2, 3, 4
+WEIGHTS = 1
+REPLY = 2
+LEAVING = 3
+RATES = 4
 
 
 @dataclass(frozen=True)
@@ -83,7 +86,9 @@ class GossipRunner(StrategyRunner):
 
     def __init__(self, setting: Setting, topology: Topology, seed: int):
         """Start from weights that all ranks have. Collective: every rank must call it."""
-        self.model, self._topology, self.seed = setting.model, topology, seed
+        self.model = setting.model
+        self._topology = topology
+        self.seed = seed
         self.comm = self.connect(setting)
         self.rank, self.size = self.comm.rank, self.comm.size
         # A long message waits for the receiver's handshake. If neighbors send to each other at the
@@ -93,7 +98,8 @@ class GossipRunner(StrategyRunner):
         self.last_steps: dict[int, int] = {}
         """The number of steps of each rank that has finished."""
         self.steps = 0
-        self._unit, self._policy = setting.model.unit, setting.policy
+        self._unit = setting.model.unit
+        self._policy = setting.policy
         self._codec(self.rank)  # Rejects an unsupported compression early.
         self.begin(self.model.weights())
 

@@ -56,7 +56,9 @@ class _Hogwild(StrategyRunner):
                 f"strategy 'hogwild' needs shared memory, which the communicator {comm.name!r} "
                 "does not provide. Use MPI: init(comm='mpi') or HPC_DL_COMM=mpi"
             )
-        self._model, self._every, self._comm = setting.model, every, comm
+        self._model = setting.model
+        self._every = every
+        self._comm = comm
         self._base = setting.model.weights()
         """The shared weights after this rank's last step."""
         self._shared = comm.shared(self._base.nbytes).view(self._base.dtype)
@@ -72,7 +74,8 @@ class _Hogwild(StrategyRunner):
         if internode is not None and internode.size > 1:
             self._gossip = AdPsgd(setting._replace(group=Group(internode)), exponential, seed=0)
         comm.barrier()
-        self._version, self._steps = 0, 0
+        self._version = 0
+        self._steps = 0
 
     def step(self, samples: float) -> StepResult:
         """Add one step's update to the shared weights, and continue from them."""

@@ -92,7 +92,8 @@ class _PostLocal(_LocalSgd):
 
     def __init__(self, setting: Setting, options: PostLocal):
         super().__init__(setting, options)
-        self._setting, self._start = setting, options.start
+        self._setting = setting
+        self._start = options.start
         self._first: AllReduceRunner | None = AllReduceRunner(setting, delayed=0)
         """The runner of the synchronous phase, until that ends."""
         self._first_traffic = Traffic(0, 0, 0.0)

@@ -39,7 +39,8 @@ _PARTS_TAG_OFFSET = 1 << 14
 _MIN_UNCOPIED_BYTES = 1 << 20
 
 #: The initial and the maximum interval between polls.
-MIN_POLL_SECONDS, MAX_POLL_SECONDS = 2e-5, 5e-4
+MIN_POLL_SECONDS = 2e-5
+MAX_POLL_SECONDS = 5e-4
 
 
 class Message(NamedTuple):
@@ -63,7 +64,9 @@ class MessageChannel:
     """
 
     def __init__(self, comm: Messages, tag: int = 0, piece_bytes: int = 0):
-        self._comm, self._tag, self.piece_bytes = comm, tag, piece_bytes
+        self._comm = comm
+        self._tag = tag
+        self.piece_bytes = piece_bytes
         self._watchdog: StallWatchdog | None = getattr(comm, "watchdog", None)
         self._sending: list[Work] = []
         self._put_back: list[Message] = []

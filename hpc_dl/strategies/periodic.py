@@ -15,7 +15,8 @@ from hpc_dl.strategies.flat import Flat
 from hpc_dl.sync import Traffic
 
 #: The keys of the global state, as checkpoints store them.
-GLOBAL_WEIGHTS, OUTER_MOMENTUM = "common", "velocity"
+GLOBAL_WEIGHTS = "common"
+OUTER_MOMENTUM = "velocity"
 #: The arrays that outlive a runner. Any others of a subclass are saved with each rank's state.
 LASTING_KEYS = (GLOBAL_WEIGHTS, OUTER_MOMENTUM)
 
@@ -157,7 +158,8 @@ class Periodic(GlobalModelRunner):
         self.rounds += 1
         if average.has_weight:
             self.model.assign(self.merge(average.values, weights))
-        self._samples, self.local_steps = 0.0, 0
+        self._samples = 0.0
+        self.local_steps = 0
         return average
 
     def traffic(self) -> Traffic:

@@ -44,7 +44,8 @@ STRATEGIES: Registry[Strategy] = Registry(
     kind="strategy",
     rank_label=rank_label,
 )
-names, find = STRATEGIES.names, STRATEGIES.find
+names = STRATEGIES.names
+find = STRATEGIES.find
 
 
 def make(spec: StrategySpec | None) -> Strategy:

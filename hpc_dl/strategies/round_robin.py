@@ -17,7 +17,8 @@ from hpc_dl.strategies.messages import MessageChannel, elastic_communicator, mes
 from hpc_dl.sync import Traffic
 
 #: Message kinds: the global model, and the notification that all ranks have finished.
-_MODEL, _END = 1, 2
+_MODEL = 1
+_END = 2
 
 
 @dataclass(frozen=True)
@@ -60,11 +61,15 @@ class _RoundRobin(StrategyRunner):
     def __init__(self, setting: Setting):
         self._model = setting.model
         comm = message_communicator(setting.group, "round_robin")
-        self._comm, self._rank, self._size = comm, comm.rank, comm.size
+        self._comm = comm
+        self._rank = comm.rank
+        self._size = comm.size
         self._previous, self._next = (comm.rank - 1) % comm.size, (comm.rank + 1) % comm.size
         self._channel = MessageChannel(comm)
-        self._unit, self._policy = setting.model.unit, setting.policy
-        self._steps, self._turns = 0, 0
+        self._unit = setting.model.unit
+        self._policy = setting.policy
+        self._steps = 0
+        self._turns = 0
         self._begin(self._model.weights())
 
     def _begin(self, weights: Array) -> None:

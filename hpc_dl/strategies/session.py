@@ -92,12 +92,14 @@ class StrategySession:
             )
         self.strategy = strategy
         self.last_result = StepResult(True, 0, 0, 0, 0.0)
-        self._process_set, self._adapter = process_set, label
+        self._process_set = process_set
+        self._adapter = label
         self._group: Group = process_set.group()
         strategy.check(self._group.comm.size)
         if not stays_alone(self._group.comm) or isinstance(strategy, DiLoCo | SparseLoCo):
             check_compression(strategy, policy)
-        self._saves_global_state, self._layout = saves_global_state, layout
+        self._saves_global_state = saves_global_state
+        self._layout = layout
         self._policy, self._label = policy, self._group.name(f"{label}.{strategy.name}", None)
         self._unfinished = current().unfinished
         self._key = f"{process_set.process_set_id}.{self._label}"
@@ -270,7 +272,8 @@ class StrategySession:
         Returns:
             None if no rank trains and there is no state to resume from.
         """
-        previous, self._has_new_rank_state = None, False
+        previous = None
+        self._has_new_rank_state = False
         if self._is_outdated:  # The new ranks start a runner, so all ranks must.
             previous = self._runner
             self._loaded_global, self._earlier_steps = self.global_state(), self.steps_so_far()
@@ -309,7 +312,8 @@ class StrategySession:
         Raises:
             OptionError: The weights have changed, and servers hold the former ones.
         """
-        runner, comm = self._runner, self._group.comm
+        runner = self._runner
+        comm = self._group.comm
         if not self._keeps_weights:
             return
         own = flat.checksum(model)
@@ -388,10 +392,8 @@ class StrategySession:
         have_loaded, are_on_device, have_momentum, earlier_steps, checksums = rows.T
         resumes = self._resumes(have_loaded)
         if self.is_on_device and not are_on_device.all():
-            self._device_model, obstacle = (
-                None,
-                "some ranks do not have the model on an accelerator",
-            )
+            self._device_model = None
+            obstacle = "some ranks do not have the model on an accelerator"
         if self._device_model is not None:
             model = self._device_model
             setting = setting._replace(model=model)
@@ -545,7 +547,8 @@ class StrategySession:
         A rank that takes more steps and makes a collective, as ``Checkpointer.step`` does, then
         raises an error instead of hanging. The result of the work is that error, or None.
         """
-        group, comm = self._group, self._group.comm
+        group = self._group
+        comm = self._group.comm
         is_fixed = not (group.is_elastic or isinstance(comm, FaultTolerant))
         # Asynchronous ranks always finish at different times, and a waiting thread would spin.
         is_needed = self.strategy.messages and self.strategy.repeatable
@@ -594,8 +597,11 @@ class StrategySession:
         elif isinstance(self._runner, AllReduceRunner):
             self._runner.wait()  # Its buffers are about to be freed.
         self._past, self._runner, self._device_model = self.traffic(), None, None
-        self._loaded, self._loaded_global, self._has_new_rank_state = {}, {}, False
-        self.finished, self._earlier_steps = True, 0
+        self._loaded = {}
+        self._loaded_global = {}
+        self._has_new_rank_state = False
+        self.finished = True
+        self._earlier_steps = 0
 
     def is_current(self, state: Mapping[str, Flat], steps: int) -> bool:
         """Return whether a global state is that of the current round. Equal on all ranks.
@@ -731,7 +737,8 @@ class SingleRank(StrategyRunner):
     """The runner of any strategy on a single rank, which only takes plain optimizer steps."""
 
     def __init__(self, setting: Setting):
-        self._model, self._steps = setting.model, 0
+        self._model = setting.model
+        self._steps = 0
 
     def step(self, samples: float) -> StepResult:
         """Take a plain optimizer step."""

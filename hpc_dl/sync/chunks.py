@@ -33,7 +33,8 @@ def filled(items: Iterable[T], nbytes: Callable[[T], int], limit: int) -> Iterat
         total += nbytes(item)
         if total >= limit:
             yield run
-            run, total = [], 0
+            run = []
+            total = 0
     if run:
         yield run
 

@@ -29,7 +29,8 @@ class CompressionGuard:
     """Decides whether compression continues; every rank reaches the same decision."""
 
     def __init__(self, comm: Communicator, limits: Limits):
-        self._comm, self._limits = comm, limits
+        self._comm = comm
+        self._limits = limits
         self._healths: list[Health] = []
         self._overflows = 0
         self._resident: list[Any] = []

@@ -99,10 +99,12 @@ class DeferredReplicaGuard:
             awaits_broadcast: Whether the first batch may have several reductions, as in a custom
                 loop. Replicas that differ from the start may then do so for `BROADCAST_STEPS`.
         """
-        self._group, self._enabled = group, enabled
+        self._group = group
+        self._enabled = enabled
         self._count = group.counter("reductions")
         self._steps = 0
-        self._awaits_broadcast, self._was_equal = awaits_broadcast, False
+        self._awaits_broadcast = awaits_broadcast
+        self._was_equal = False
 
     def due(self) -> bool:
         """Count a reduction, and return whether to compare the parameters before its step."""
@@ -150,7 +152,8 @@ class LocalVariables:
             scale: Whether to divide local gradients by the world size, as averaging does to the
                 others, so that both belong to the same loss.
         """
-        self._process_set, self._scale = process_set, scale
+        self._process_set = process_set
+        self._scale = scale
         self._members: dict[int, Any] = {}
 
     def add(self, variable: Any) -> None:

@@ -44,9 +44,11 @@ class ReducerCache:
             policy: The compression of each gradient.
             every_step: Whether ``finish`` ends every training step, so that steps can be recorded.
         """
-        self.group, self._given_label = group, label
+        self.group = group
+        self._given_label = label
         self.label = group.name(label, None)
-        self._op, self._scale = op, scale
+        self._op = op
+        self._scale = scale
         self._known: dict[tuple[tuple[Parameter, ...], tuple[Names, ...], Any], CachedReducer] = {}
         self._generation = group.generation
         self._agreed: set[tuple[Parameter, ...]] = set()
@@ -98,7 +100,8 @@ class ReducerCache:
             began: When this rank reached the reduction, if it has synchronized with the others
                 since.
         """
-        compression, device = self.compression, reducer.device
+        compression = self.compression
+        device = reducer.device
         began = time.perf_counter() if began is None else began
         self._end.end_backward(device)
         reducer.finish()
@@ -229,7 +232,9 @@ class BucketedAllReduce(ChunkedReduction):
         super().__init__(parameters, chunks)
         order = [number for chunk in chunks for number in chunk]
         found = reducers.find(tuple(parameters[n] for n in order), **where)
-        self._reducers, self._reducer, self._copy = reducers, found.reducer, copy
+        self._reducers = reducers
+        self._reducer = found.reducer
+        self._copy = copy
         self._places = dict(zip(order, found.places, strict=True))
 
     def _add(self, numbers: Sequence[int], gradients: Sequence[Any]) -> None:

@@ -32,7 +32,9 @@ class RepeatableStep:
             confirm: Takes whether this rank has the result of a step, and returns whether all ranks
                 have it. The answer is the same on every rank.
         """
-        self._comm, self._buffers, self._confirm = comm, buffers, confirm
+        self._comm = comm
+        self._buffers = buffers
+        self._confirm = confirm
         self._compression = compression
         self._copies: dict[int, Any] = {}
         self._saved: Any = None
@@ -67,7 +69,8 @@ class RepeatableStep:
             self._comm.steps += 1
             return
         while not self._confirm(not self._failed and self._members == self._comm.members):
-            self._members, self._failed = (), False
+            self._members = ()
+            self._failed = False
             if self._compression is not None:
                 self._compression.restart(self._saved)
                 self._restarted_for = self._comm.members

@@ -51,7 +51,8 @@ def warn_of_low_ratios(comm: Communicator, reducer: Reducer) -> None:
     """Warn once of each of a reducer's compressors that reaches under half its nominal ratio."""
     if comm.rank or comm.size == 1 or reducer.compression is None:
         return
-    schemes, resident = reducer.compression.schemes, False
+    schemes = reducer.compression.schemes
+    resident = False
     units: dict[Compressor, list[Unit]] = defaultdict(list)
     for bucket, buffer in zip(reducer.layout.buckets, reducer.buffers, strict=True):
         if bucket.size and (scheme := schemes.get(bucket.parameters[0].name)) is not None:
@@ -82,7 +83,8 @@ def low_ratio_warning(
             "not grow with the number of workers"
         )
     if compressor.name == "chunked_topk":
-        subject, strategy = "each round of strategy='sparseloco'", "strategy='diloco' and "
+        subject = "each round of strategy='sparseloco'"
+        strategy = "strategy='diloco' and "
     remedy = "Use fewer, larger workers, as with hvd.shard_in_node()"
     for name, condition in ALTERNATIVES.items():
         better = traffic_ratio(make(name).compressor, size, units, resident)

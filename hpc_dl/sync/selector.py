@@ -31,7 +31,8 @@ class CompressionSelector:
         """Start measuring steps if there is a choice to make. Collective."""
         self.policy = policy
         """The compression policy currently in effect."""
-        self._group, self._auto = group, policy.auto
+        self._group = group
+        self._auto = policy.auto
         self._chosen: str | None = None
         self._loaded: str | None = None
         self._seen_steps = False

@@ -78,7 +78,8 @@ class ProbeSchedule:
     """Decides at which comparisons the links are probed; its inputs must be equal on all ranks."""
 
     def __init__(self) -> None:
-        self._left_out, self._on_links = 0, 0.0
+        self._left_out = 0
+        self._on_links = 0.0
 
     def is_due(self, on_links: float) -> bool:
         """Count a comparison in which a step spent ``on_links`` seconds on the network."""
@@ -184,7 +185,8 @@ def end_step(group: Group, began: float, device: Any = None, probes_links: bool 
     """
     clock.end_step(began)
     monitor = monitor_of(group)
-    monitor.device, monitor.probes_links = device, probes_links
+    monitor.device = device
+    monitor.probes_links = probes_links
     monitor.end_step()
 
 
@@ -328,7 +330,8 @@ class StepMonitor:
         """Each rank's host name and global rank."""
         self._leaders: list[int] = []
         self._watch, self._probes = SlowRankWatch(()), ProbeSchedule()
-        self._next_line, self._probe_bytes = 0.0, FEWEST_BYTES
+        self._next_line = 0.0
+        self._probe_bytes = FEWEST_BYTES
 
     def end_step(self) -> None:
         """Count a step, and compare the ranks if a comparison is due."""
@@ -344,7 +347,8 @@ class StepMonitor:
         # The clock also counts the steps of other groups, to which perhaps only some ranks belong.
         times = clock.times()
         mine = times.since(self._before)._replace(steps=self._steps)
-        self._steps, self._before = 0, times
+        self._steps = 0
+        self._before = times
         since, self._time = self._time, time.time()
         if len(self._hosts) > FEW_RANKS:
             summary = self._summarize(mine.per_step())

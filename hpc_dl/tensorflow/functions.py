@@ -147,7 +147,8 @@ class BroadcastGlobalVariablesHook(tf.compat.v1.train.SessionRunHook):
     """
 
     def __init__(self, root_rank: int, device: str = ""):
-        self.root_rank, self.device = root_rank, device
+        self.root_rank = root_rank
+        self.device = device
         self.bcast_op: tf.Operation | None = None
 
     def begin(self) -> None:

@@ -66,14 +66,18 @@ class TensorFlowReduction:
         shard: str | None = None,
     ):
         check_own_gpu()
-        self.group, self._options = group, options
+        self.group = group
+        self._options = options
         self._in_graph = graph_cast(options.compression)
         self._policy = host_policy(options.compression)
         self.reducers = ReducerCache(
             group, label, options.op, options.predivide, self._policy, every_step=True
         )
-        self._steps, self._bytes, self._bytes_dense = 0, 0, 0
-        self._find_rows, self._shard = find_rows, shard
+        self._steps = 0
+        self._bytes = 0
+        self._bytes_dense = 0
+        self._find_rows = find_rows
+        self._shard = shard
         self._rows: RowReduction | None = None
         self._over_horovod: dict[tuple[Parameter, ...], horovod_ops.GradientAllReduce] = {}
         self._begun = Steps()
@@ -114,7 +118,8 @@ class TensorFlowReduction:
         if sparse:
             why = "their rows are gathered there; pass sparse_as_dense=True to keep them on the GPU"
             warn_of_host_copies(self.group, "sparse gradients", why)
-            op, policy = self._options.op, self._policy_of_rows
+            op = self._options.op
+            policy = self._policy_of_rows
             slices = allreduce_rows(
                 sparse, op, policy, self.reducers, self._count_rows, process_set
             )
@@ -252,7 +257,8 @@ class TensorFlowReduction:
 
     def _device_path(self, sent: Sequence[Gradient]) -> Any:
         """Return the module ``device_gradients``, or None if the gradients go through the host."""
-        comm, options = self.group.comm, self._options
+        comm = self.group.comm
+        options = self._options
         if not sent:
             return None
         if not find_device_operations(comm, [g.value for g in sent], options.op, options.predivide):

@@ -47,7 +47,9 @@ class GradientAllReduce:
     def __init__(
         self, group: Group, label: str, parameters: Sequence[Parameter], op: Op, scale: float
     ):
-        self._group, self._op, self._scale = group, op, scale
+        self._group = group
+        self._op = op
+        self._scale = scale
         self._kinds = tuple((p.shape, p.dtype.name) for p in parameters)
         self._digest = xxhash.xxh3_64_hexdigest(repr(parameters).encode())
         self.call = CallSignature("reduce", f"{label}.{self._digest}", op=op.value)

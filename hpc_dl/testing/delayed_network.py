@@ -23,7 +23,9 @@ from hpc_dl.errors import MissingComponentError
 MTU = 65000
 #: The name of each host's network interface.
 DEVICE = "eth0"
-_TUNSETIFF, _IFF_TUN, _IFF_NO_PI = 0x400454CA, 0x1, 0x1000
+_TUNSETIFF = 0x400454CA
+_IFF_TUN = 0x1
+_IFF_NO_PI = 0x1000
 _CLONE_NEWNET = 0x40000000
 #: Maximum sleep in seconds, after which the forwarder checks whether its parent has exited.
 _PAUSE = 1.0

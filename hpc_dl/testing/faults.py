@@ -118,7 +118,8 @@ class Injector:
 
     def __init__(self, faults: Sequence[Fault], rank: int, workers: int):
         """Select the faults that this rank injects: its own, and on rank 0 those of the servers."""
-        self._rank, self._steps = rank, 0
+        self._rank = rank
+        self._steps = 0
         self._faults: list[Fault] = []
         for fault in faults:
             injector = fault.rank if fault.rank < workers else 0
@@ -214,7 +215,8 @@ def install(faults: Sequence[Fault], rank: int, workers: int) -> None:
 def _count_steps(injector: Injector) -> None:
     """Report each step of a strategy, and each reduction that is not one of its rounds."""
     running: set[StrategySession] = set()
-    step, finish = StrategySession.step, StrategySession.finish
+    step = StrategySession.step
+    finish = StrategySession.finish
 
     def counted_step(session: StrategySession, *arguments: Any, **options: Any) -> Any:
         running.add(session)

@@ -62,7 +62,8 @@ class Hosts:
         if missing:
             raise MissingComponentError(missing)
         self.names = [f"h{number + 1}" for number in range(count)]
-        self.rate, self._delay = rate, delay
+        self.rate = rate
+        self._delay = delay
         self._network: DelayedNetwork | None = None
         # Names of network devices have at most 15 characters. A process may have several networks.
         network = next(_NETWORKS) % 250

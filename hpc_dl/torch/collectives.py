@@ -638,7 +638,8 @@ class _Adjoint(torch.autograd.Function):
         group: ProcessSet,
     ) -> Tensor:
         GradientCollectives.record(group.process_set_id)
-        ctx.collective, ctx.group = collective, group
+        ctx.collective = collective
+        ctx.group = group
         return gradient(grad)
 
     @staticmethod
@@ -661,7 +662,8 @@ class Allgather(torch.autograd.Function):
     @staticmethod
     def backward(ctx: Any, *grads: Tensor) -> Any:
         """Average the gradient and take this rank's rows."""
-        part, group = ctx.part, ctx.group
+        part = ctx.part
+        group = ctx.group
 
         def own_rows(grad: Tensor) -> Tensor:
             return allreduce_copy(grad, Op.AVERAGE, ScaleFactors(), None, group).narrow(0, *part)
@@ -686,7 +688,9 @@ class Broadcast(torch.autograd.Function):
     @staticmethod
     def backward(ctx: Any, *grads: Tensor) -> Any:
         """Average the gradient on the root, and return zeros on the other ranks."""
-        root, is_root, group = ctx.root, ctx.is_root, ctx.group
+        root = ctx.root
+        is_root = ctx.is_root
+        group = ctx.group
 
         def average_on_root(grad: Tensor) -> Tensor:
             averaged = allreduce_copy(grad, Op.AVERAGE, ScaleFactors(), None, group)
@@ -707,7 +711,8 @@ class Alltoall(torch.autograd.Function):
     ) -> Any:
         """Exchange the rows, and store how many came from each rank."""
         output, counts = shared.alltoall_rows_start(detach(tensor), splits, name, group).wait()
-        ctx.received, ctx.group = counts, group
+        ctx.received = counts
+        ctx.group = group
         received = shared.counts_like(counts, tensor)
         ctx.mark_non_differentiable(received)
         return output, received

@@ -188,8 +188,11 @@ class ElasticSampler(torch.utils.data.Sampler[int]):
     """
 
     def __init__(self, dataset: Sized, shuffle: bool = True, seed: int = 0):
-        self.dataset, self.shuffle, self.seed = dataset, shuffle, seed
-        self.epoch, self.processed_num = 0, 0
+        self.dataset = dataset
+        self.shuffle = shuffle
+        self.seed = seed
+        self.epoch = 0
+        self.processed_num = 0
         self.processed_indices: set[int] = set()
         """The samples that this rank has passed to ``record_indices``."""
         self.reset()

@@ -97,7 +97,8 @@ def _buckets(tensors: NamedParameters) -> list[NamedParameters]:
             continue
         kind = tensor.device, tensor.dtype
         if tensor.nbytes >= free.get(kind, 0):
-            last[kind], free[kind] = [], DEVICE_BUCKET_BYTES
+            last[kind] = []
+            free[kind] = DEVICE_BUCKET_BYTES
             buckets.append(last[kind])
         last[kind].append((name, tensor))
         free[kind] -= tensor.nbytes

@@ -54,7 +54,8 @@ class SharedMomentum(torch.optim.Optimizer, ABC):
         Args:
             others: Defaults of further parameter group options, for subclasses.
         """
-        self.freeze_step, self._compression = freeze_step, compression
+        self.freeze_step = freeze_step
+        self._compression = compression
         defaults = {
             "lr": lr,
             "betas": betas,

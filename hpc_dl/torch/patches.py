@@ -287,7 +287,8 @@ def follow_loss_scale(
 )
 def _observe_scalers(module: Any) -> None:
     """Observe every scaler, since it tells neither a skipped optimizer nor a DDP hook its scale."""
-    own_step, own_update = module.GradScaler.step, module.GradScaler.update
+    own_step = module.GradScaler.step
+    own_update = module.GradScaler.update
 
     @calls_user_code
     @wraps(own_step)
@@ -311,7 +312,8 @@ def _observe_scalers(module: Any) -> None:
         for compression in followers:
             compression.rescale(factor.item() if factor.is_cpu else factor)
 
-    module.GradScaler.step, module.GradScaler.update = step, update
+    module.GradScaler.step = step
+    module.GradScaler.update = update
 
 
 def live_optimizers() -> list[torch.optim.Optimizer]:

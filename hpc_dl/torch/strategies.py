@@ -435,7 +435,8 @@ class _StrategyOptimizer(SharedParamGroups):
         super().load_state_dict({key: x for key, x in state_dict.items() if key not in added})
         found = pop_global_state(dict(state_dict.get(_global_key(state_dict), {})))
         entries = {p: found[number] for number, p in self._numbered(state_dict) if number in found}
-        model, session = self._model, self._strategy_session
+        model = self._model
+        session = self._strategy_session
         earlier, steps = model.loaded, int(state_dict.get(_STEPS, 0))
         model.receive(entries, _ON_SERVERS in state_dict, steps)
         session.finish_through(self.finish)
@@ -454,7 +455,8 @@ class _StrategyOptimizer(SharedParamGroups):
 
     def _hand_over_loaded_state(self) -> None:
         """Pass a loaded global state to the strategy, now that the trained parameters are known."""
-        model, session = self._model, self._strategy_session
+        model = self._model
+        session = self._strategy_session
         is_outdated = model.has_other_weights()
         loaded, model.loaded = model.loaded, None
         if loaded is None:
@@ -632,7 +634,8 @@ class EarlyGradients:
 
     def __init__(self, session: StrategySession, parameters: Sequence[torch.Tensor]):
         """Hook the parameters, if the strategy can take gradients early."""
-        self._session, self._parameters = session, parameters
+        self._session = session
+        self._parameters = parameters
         self._copies: dict[int, torch.Tensor | None] = {}
         """Copies of the gradients that were sent, because a script may change the originals."""
         self._flush_is_queued = False
@@ -719,13 +722,17 @@ class TorchModel(AcceleratorModel, ParameterAccess):
         on_server: bool,
         learns: list[bool] | None = None,
     ):
-        self._optimizer, self._kind, self._all, self._on_server = optimizer, kind, named, on_server
+        self._optimizer = optimizer
+        self._kind = kind
+        self._all = named
+        self._on_server = on_server
         self.learns = [p.requires_grad for _, p in named] if learns is None else learns
         self._frozen = [p for (_, p), flag in zip(named, self.learns, strict=True) if not flag]
         self._has_dropped_gradients = False
         self._named = named = list(compress(named, self.learns))
         self.dtype = _flat_dtype(named)
-        segments, end = [], 0
+        segments = []
+        end = 0
         for name, p in named:
             segments.append(Segment(name, tuple(_local(p).shape), end))
             end = segments[-1].stop

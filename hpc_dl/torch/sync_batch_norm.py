@@ -238,7 +238,9 @@ class _Normalize(torch.autograd.Function):
         mean = moments.mean.to(_wide(x))
         invstd = (moments.variance + eps).rsqrt_().to(mean.dtype)
         ctx.save_for_backward(x, weight, mean, invstd)
-        ctx.samples, ctx.eps, ctx.group = moments.samples, eps, group
+        ctx.samples = moments.samples
+        ctx.eps = eps
+        ctx.group = group
         if not x.numel():
             return torch.empty_like(x)
         if _is_fused(x):

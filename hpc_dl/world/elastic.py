@@ -31,7 +31,8 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 #: The flags in the ``update_res`` of `State.on_hosts_updated`, as in Horovod.
-_REMOVED, _ADDED = 1, 2
+_REMOVED = 1
+_ADDED = 2
 
 
 class HostsUpdatedInterrupt(RuntimeError):  # noqa: N818  (Horovod's name)
@@ -61,7 +62,8 @@ class State:
         bcast_object: Callable[[dict[str, Any]], dict[str, Any]] = broadcast_object,
         get_rank: Callable[[], int] = rank,
     ):
-        self._bcast_object, self._rank = bcast_object, get_rank
+        self._bcast_object = bcast_object
+        self._rank = get_rank
         self._reset_callbacks: list[Callable[[], object]] = []
 
     def register_reset_callbacks(self, callbacks: Iterable[Callable[[], object]]) -> None:
@@ -251,7 +253,9 @@ class _ElasticRun:
     """
 
     def __init__(self, world: World, comm: ElasticCommunicator, state: State):
-        self._world, self._comm, self._state = world, comm, state
+        self._world = world
+        self._comm = comm
+        self._state = state
         world.elastic_calls += 1
         self._has_state = not comm.is_new
         """Whether this rank has the job's training state, rather than only an initial one."""
@@ -260,7 +264,8 @@ class _ElasticRun:
 
     def call(self, train: Callable[[], T]) -> T:
         """Call the function until all ranks have finished it."""
-        world, comm = self._world, self._comm
+        world = self._world
+        comm = self._comm
         world.in_elastic_call = True
         try:
             if comm.is_new:
@@ -354,7 +359,8 @@ class _ElasticRun:
 
     def _discard_step(self) -> None:
         """Discard the current step and reset call counters, which may differ between ranks."""
-        world, comm = self._world, self._comm
+        world = self._world
+        comm = self._comm
         comm.admission = comm.met_view
         if comm.met_view != world.sets_view:
             process_sets.forget_all(world, ranks_lost=True)

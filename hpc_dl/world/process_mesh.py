@@ -115,8 +115,10 @@ def mesh(pipeline: int = 1, tensor: int = 1, shard: int = 1) -> Mesh:
         stage,
         pipeline,
     )
-    found.ranks, found.shard_size = ranks, layout.shard
-    found.tensor_rank, found.tensor_size = tensor_rank, tensor
+    found.ranks = ranks
+    found.shard_size = layout.shard
+    found.tensor_rank = tensor_rank
+    found.tensor_size = tensor
     if tensor > 1:
         groups = _groups(ranks, 3)
         found.tensor = add_partition(groups)
@@ -163,7 +165,8 @@ def arrange(nodes: Sequence[str], length: int) -> list[list[int]]:
     >>> arrange(["a", "a", "a", "b", "b", "b"], 2)
     [[0, 1], [2, 5], [3, 4]]
     """
-    groups, left = [], []
+    groups = []
+    left = []
     ranks_of: dict[str, list[int]] = {}
     for rank, node in enumerate(nodes):
         ranks_of.setdefault(node, []).append(rank)

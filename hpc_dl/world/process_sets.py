@@ -279,4 +279,5 @@ def _unregister(world: World, number: int, ranks_lost: bool = False) -> None:
             comm.abandon()
         else:
             process_set._group.close()
-    process_set._group, process_set.process_set_id = None, None
+    process_set._group = None
+    process_set.process_set_id = None

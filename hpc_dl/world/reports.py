@@ -66,7 +66,8 @@ def reporter() -> "Reporter":
     )
     key = threading.get_ident() if threads else 0
     if world is not None:
-        rank, size = world.comm.rank, world.comm.size
+        rank = world.comm.rank
+        size = world.comm.size
     elif key in _reporters:  # After `shutdown`, or without `init`.
         return _reporters[key]
     else:

@@ -64,7 +64,9 @@ class World:
     """The job's communicator, and the process sets and optimizers registered with it."""
 
     def __init__(self, comm: Communicator, choice: Choice, framework: str | None):
-        self.comm, self.choice, self.framework = comm, choice, framework
+        self.comm = comm
+        self.choice = choice
+        self.framework = framework
         self.group = Group(comm)
         self.process_sets: dict[int, Any] = {}
         """The registered ``ProcessSet`` objects, by id."""

@@ -28,7 +28,8 @@ log = logging.getLogger("hpc_dl")
 DYNAMIC = "DYNAMIC"
 MARK_CYCLES = "HOROVOD_TIMELINE_MARK_CYCLES"
 #: The event budget of all ranks together, about 500 MB, which is the most that viewers can open.
-MOST_EVENTS, FEWEST_PER_RANK = 4_000_000, 1000
+MOST_EVENTS = 4_000_000
+FEWEST_PER_RANK = 1000
 #: Sorts last among the calls in ``World.unfinished``.
 _UNFINISHED = "~timeline"
 
@@ -95,7 +96,8 @@ class Timeline:
         Raises:
             OptionError: The file is not writable. Raised on all ranks.
         """
-        self._group, self._path = world.group, path
+        self._group = world.group
+        self._path = path
         problem = "" if world.comm.rank else _problem(path)
         problems = np.array([bool(problem)], np.int64)
         comm = world.comm
@@ -115,7 +117,8 @@ class Timeline:
 
     def stop(self) -> None:
         """Stop recording, and write the file on rank 0. Collective: every rank must call it."""
-        clock.events, comm = None, self._group.comm
+        clock.events = None
+        comm = self._group.comm
         end = self._run("stop", partial(measure_offset, comm))
         # Timestamps in the file are relative to the start on rank 0.
         own = (np.array([0.0 if comm.rank else self._began, end.error]) * 1e9).astype(np.int64)
@@ -157,7 +160,8 @@ class HorovodTimeline:
 
     def __init__(self, hvd: Any, path: Path | None):
         """Store Horovod's module and the file, which is None except on rank 0."""
-        self._hvd, self._path = hvd, path
+        self._hvd = hvd
+        self._path = path
 
     @classmethod
     def start(cls, comm: Any, path: Path, mark_cycles: bool) -> "HorovodTimeline | None":

@@ -231,8 +231,8 @@ FAULTS = (
     Fault(
         "samples again after a restart",
         "hpc_dl/data/sampling/sampler.py",
-        "segment, start = self._segment, self._position.consumed",
-        "segment, start = self._segment, 0",
+        "        start = self._position.consumed\n",
+        "        start = 0\n",
         "unit/data/test_sampler.py",
     ),
     Fault(

@@ -41,11 +41,14 @@ log = logging.getLogger("hpc_dl.checkpoint")
 SCAN_OVERHEAD = 0.005
 NEGLIGIBLE_SECONDS = 2e-4
 #: A rough cost model of a scan: bytes/s on the host and on an accelerator, and seconds per tensor.
-_HOST_BANDWIDTH, _DEVICE_BANDWIDTH, _TENSOR_SECONDS = 5e9, 5e11, 1e-5
+_HOST_BANDWIDTH = 5e9
+_DEVICE_BANDWIDTH = 5e11
+_TENSOR_SECONDS = 1e-5
 #: The values of ``on_divergence``.
 ACTIONS = ("warn", "stop", "rollback")
 #: The defaults of ``max_rollbacks`` and ``spike_factor``.
-MAX_ROLLBACKS, SPIKE_FACTOR = 10, 5.0
+MAX_ROLLBACKS = 10
+SPIKE_FACTOR = 5.0
 #: Gradient norms vary much more than losses, so their spikes must be this many times larger.
 _GRADIENT_MARGIN = 20
 #: A loss that starts below this is zero but for rounding, as that of a policy gradient is.
@@ -399,7 +402,9 @@ class DivergenceMonitor:
         sync: Callable[[], None] | None = None,
     ):
         self._sync = sync
-        self._parameters, self._group, self._models = parameters, group, models
+        self._parameters = parameters
+        self._group = group
+        self._models = models
         self._buffers, self._known_buffers = buffers, list[BufferSlot]()
         self._plan: tuple[list[int], ScanPlan] | None = None
         """The plan of the last scan between saves, and the `_fingerprint` of its tensors."""
@@ -439,7 +444,8 @@ class DivergenceMonitor:
         """The divergence that the ranks have agreed on, if any."""
         self._pending = deque[tuple[int, Scan | Reading]]()
         self._intended = set[NonFiniteParameter]()
-        self._finite_step, self._next_scan = 0, 0.0
+        self._finite_step = 0
+        self._next_scan = 0.0
         self._is_reported = self._has_failed = False
         self._may_be_marked = True  # by an earlier start
 
@@ -449,12 +455,15 @@ class DivergenceMonitor:
         self.local = self.agreed = self._anomaly = None
         self._bad_gradients = []
         self._was_anomalous = self._had_bad_gradient = False
-        self._jumps, self.is_undecided = [], False
+        self._jumps = []
+        self.is_undecided = False
         for detector in self.detectors.values():
             detector.return_to(step)
         self._gradients.take()
         self.watch_gradients()
-        self._finite_step, self._next_scan, self._is_reported = step, 0.0, False
+        self._finite_step = step
+        self._next_scan = 0.0
+        self._is_reported = False
         scan = self._scan(blocking=True)
         findings = [] if scan is None else scan.findings()
         self._intended = {f for f in findings if not (f.trainable and f.has_nan)}
@@ -474,7 +483,9 @@ class DivergenceMonitor:
     def close(self) -> None:
         """Remove the hooks from the parameters."""
         self._gradients.close()
-        self._known, self._known_buffers, self._plan = [], [], None
+        self._known = []
+        self._known_buffers = []
+        self._plan = None
 
     def step(self, step: int, loss: Any = None) -> None:
         """Record a training step, and scan if that is affordable. This never waits for torch."""
@@ -675,7 +686,9 @@ class DivergenceMonitor:
             anomalous = jumped  # The divergence that has followed shows that it was harmful.
             for _, jump in self._jumps:
                 self._note(jump.step, jump.symptom)
-        found, is_first, anomaly = None, False, self._anomaly
+        found = None
+        is_first = False
+        anomaly = self._anomaly
         if first != -_ABSENT and (first <= anomalous or not self.policy.acts):
             is_first = own is not None and own.step == first
             found = Divergence(

@@ -24,11 +24,14 @@ BATCH_BYTES = 4 << 20
 #: Norms are combined when there are this many, in case no step collects them.
 _MOST_NORMS = 4096
 #: With a budget, the hooks may take this fraction of the training time, or this long in a step.
-_OVERHEAD, _NEGLIGIBLE_SECONDS = 0.005, 2e-4
+_OVERHEAD = 0.005
+_NEGLIGIBLE_SECONDS = 2e-4
 #: The budget is applied to periods of this many steps.
 _PERIOD = 16
 #: A rough cost model of a hook: bytes/s on the host and on an accelerator, and seconds per call.
-_HOST_BANDWIDTH, _DEVICE_BANDWIDTH, _CALL_SECONDS = 5e9, 1e12, 2e-5
+_HOST_BANDWIDTH = 5e9
+_DEVICE_BANDWIDTH = 1e12
+_CALL_SECONDS = 2e-5
 
 
 class LocalGradients:
@@ -53,7 +56,9 @@ class LocalGradients:
         self._is_exact = is_exact
         self.count = 0
         """The number of times that gradients have been seen."""
-        self._batch_bytes, self._has_budget, self._clock = batch_bytes, has_budget, clock
+        self._batch_bytes = batch_bytes
+        self._has_budget = has_budget
+        self._clock = clock
         self._costs: dict[tuple[int, int], float] = {}
         """The estimated seconds in this period by handle and tensor ID, in backward order."""
         self._steps, self._period_start = 0, clock()
@@ -70,7 +75,8 @@ class LocalGradients:
         self._observed = weakref.WeakSet[Any]()
         self.observes_all = False
         """Whether all parameters belong to observed optimizers, so that none needs a hook."""
-        self._may_observe, self._observing_seconds = True, 0.0
+        self._may_observe = True
+        self._observing_seconds = 0.0
 
     def watch(self, parameters: Iterable[Any], modules: Iterable[Any] = ()) -> None:
         """Watch these torch parameters and Keras variables on torch. Call it again if they change.
@@ -242,7 +248,8 @@ class LocalGradients:
         self._flush()
         found = [math.sqrt(self._squares)] if self._squares else []
         found += self._norms
-        self._squares, self._norms = 0.0, []
+        self._squares = 0.0
+        self._norms = []
         self._steps += 1
         if self._steps == _PERIOD:
             self._apply_budget()
@@ -252,7 +259,9 @@ class LocalGradients:
         """Keep the cheapest hooks; among similar ones, those at the end of the backward pass."""
         now, costs = self._clock(), self._costs
         left = max(_OVERHEAD * (now - self._period_start), _NEGLIGIBLE_SECONDS * _PERIOD)
-        self._steps, self._period_start, self._costs = 0, now, {}
+        self._steps = 0
+        self._period_start = now
+        self._costs = {}
         observing, self._observing_seconds = self._observing_seconds, 0.0
         if self._has_budget and observing > left:
             self._may_observe = False  # Hooks can be limited to the small gradients.
@@ -271,7 +280,9 @@ class LocalGradients:
         self._stop_observing()
         while self._handles:
             self._handles.popitem()[1].remove()
-        self._squares, self._norms, self._waiting = 0.0, [], []
+        self._squares = 0.0
+        self._norms = []
+        self._waiting = []
 
 
 def _tensors(parameters: Iterable[Any]) -> list[Any]:

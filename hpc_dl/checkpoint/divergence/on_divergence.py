@@ -53,8 +53,12 @@ class DivergenceHandler:
         rollbacks: RollbackLog,
         unsaved: UnsavedHistory,
     ):
-        self._session, self._shutdown, self._tracked = session, shutdown, tracked
-        self._monitor, self._rollbacks, self._unsaved = monitor, rollbacks, unsaved
+        self._session = session
+        self._shutdown = shutdown
+        self._tracked = tracked
+        self._monitor = monitor
+        self._rollbacks = rollbacks
+        self._unsaved = unsaved
         self.can_rewind = False
         """Whether a caller catches `RolledBack`, and then restores."""
         self.has_restored = False

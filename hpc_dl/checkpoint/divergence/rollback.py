@@ -59,7 +59,8 @@ class RollbackLog:
     """
 
     def __init__(self, folder: Path, monitor: DivergenceMonitor):
-        self._folder, self._monitor = folder, monitor
+        self._folder = folder
+        self._monitor = monitor
         self.records: list[Rollback] = []
         """The rollbacks so far, without their sample indices."""
         self.skip_list = SkipList(monitor.count_gradients)

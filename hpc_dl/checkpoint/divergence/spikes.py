@@ -38,7 +38,8 @@ class SpikeDetector:
     """
 
     def __init__(self, factor: float, above_initial: float = 1.0):
-        self._factor, self._above_initial = factor, above_initial
+        self._factor = factor
+        self._above_initial = above_initial
         self._recent = deque[tuple[int, float]](maxlen=WINDOW)
         self.initial: float | None = None
         """The mean magnitude in the run's first steps, or None before it is known."""
@@ -76,7 +77,8 @@ class SpikeDetector:
         while self._recent and self._recent[-1][0] > step:
             self._recent.pop()
         if self._initial_step > step:
-            self.initial, self._initial_step = None, 0
+            self.initial = None
+            self._initial_step = 0
 
 
 class Jump:
@@ -99,8 +101,11 @@ class Jump:
     """
 
     def __init__(self, step: int, value: float, factor: float, symptom: str = ""):
-        self.step, self.symptom = step, symptom
-        self._values, self._factor, self._steps = [value], factor, 0
+        self.step = step
+        self.symptom = symptom
+        self._values = [value]
+        self._factor = factor
+        self._steps = 0
 
     @property
     def is_recent(self) -> bool:

@@ -185,7 +185,8 @@ class DcpReader:
         """Return a chunk, as `CheckpointFiles` returns a file."""
         item, shape, dtype = self._chunks[number]
         if item.key != self._cached_key:
-            self._cached_key, self._cached = item.key, {}
+            self._cached_key = item.key
+            self._cached = {}
         if number not in self._cached:
             x = item.load()
             if not isinstance(x, torch.Tensor) or (x.shape, x.dtype) != (shape, torch_type(dtype)):

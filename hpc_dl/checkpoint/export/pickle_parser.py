@@ -29,7 +29,8 @@ class InertObject:
     """An inert description of an object."""
 
     def __init__(self, name: str, arguments: tuple[Any, ...]):
-        self.name, self.arguments = name, arguments
+        self.name = name
+        self.arguments = arguments
         self.state: Any = None
 
 

@@ -44,7 +44,8 @@ log = logging.getLogger("hpc_dl.checkpoint")
 
 #: The default size limit of a weight file.
 MAX_SHARD_BYTES = 5e9
-ADAPTER_WEIGHTS, ADAPTER_CONFIG = "adapter_model.safetensors", "adapter_config.json"
+ADAPTER_WEIGHTS = "adapter_model.safetensors"
+ADAPTER_CONFIG = "adapter_config.json"
 #: Matches the name of a weight up to the number of its layer.
 _LAYER = re.compile(r".*?\.\d+\.")
 
@@ -81,7 +82,8 @@ class PretrainedExport:
             UnsupportedError: Transformers lacks the model.
         """
         self._description, model = description, _meta_model(description, model_class)
-        self._config, self._adapter_only = model.config, adapter_only
+        self._config = model.config
+        self._adapter_only = adapter_only
         if adapter_only and not description.adapters:
             raise OptionError(
                 "--adapter: the checkpoint records no PEFT adapter; remove the option"

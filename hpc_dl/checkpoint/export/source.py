@@ -68,7 +68,8 @@ class SourceWeights:
 
     def __init__(self, folder: Path, stored: Stored):
         """Wrap the files in a directory; ``stored`` is their result of `list_tensors`."""
-        self.folder, self._stored = folder, stored
+        self.folder = folder
+        self._stored = stored
         self._pieces: dict[str, list[_Piece]] = {}
         self._converted: dict[str, Callable[[], torch.Tensor]] = {}
         self._files: dict[str, TensorFile] = {}
@@ -140,7 +141,8 @@ class SourceWeights:
         ):
             return False
         dim: Any = steps[-1][1]
-        pieces, start = [], 0
+        pieces = []
+        start = 0
         for pattern in converter.source_patterns:
             for expert, key in enumerate(keys.get(pattern, ())):
                 shape = (1, *self._stored[key][1])
@@ -251,7 +253,8 @@ class _Weight(StoredTensor):
     """A pretrained weight that is read in float32, the dtype of those that are trained."""
 
     def __init__(self, source: SourceWeights, name: str):
-        self._source, self._name = source, name
+        self._source = source
+        self._name = name
         self.shape, self.dtype = source.shapes[name], np.dtype(np.float32)
 
     def read(

@@ -18,7 +18,8 @@ from hpc_dl.errors import OptionError
 Weights = Mapping[str, StoredTensor]
 #: The types to which weights can be cast. Tensors of other types, such as step counts, keep theirs.
 FLOAT_TYPES = ("bfloat16", "float16", "float32", "float64")
-WEIGHTS, INDEX = "model.safetensors", "model.safetensors.index.json"
+WEIGHTS = "model.safetensors"
+INDEX = "model.safetensors.index.json"
 #: Transformers refuses files without this header.
 TORCH_FORMAT = {"format": "pt"}
 

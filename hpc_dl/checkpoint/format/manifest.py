@@ -37,7 +37,8 @@ _PACKED = 3
 _ALIKE = 1
 #: The schema that lists the pieces of sharded tensors as plain JSON, and the most pieces for which
 #: it is used.
-_LISTED, _MOST_LISTED = 2, 10_000
+_LISTED = 2
+_MOST_LISTED = 10_000
 #: The key in `Manifest.facts` that marks non-finite parameters. Older releases ignore it.
 DIVERGED_KEY = "diverged"
 Integers = NDArray[np.int64]
@@ -169,7 +170,8 @@ def tiles(boxes: Integers, shape: Sequence[int]) -> bool:
     low = np.vstack([begins, np.zeros_like(whole)])[:, cut]
     high = np.vstack([begins + lengths, whole])[:, cut]
     signs = np.append(np.ones(len(boxes), np.int64), -1)
-    points, weights = [], []
+    points = []
+    weights = []
     for at_end in itertools.product((False, True), repeat=len(cut)):
         points.append(np.ravel_multi_index(tuple(np.where(at_end, high, low).T), whole[cut] + 1))
         weights.append(signs * (-1) ** sum(at_end))
@@ -328,7 +330,8 @@ def _checked(read: dict[str, Any]) -> Manifest:
     check_sizes([read["size"], *rooms])
     for dtype, shape, _ in (*read["equal"].values(), *read.get("divided", {}).values()):
         check_shape(shape, type_of(dtype))
-    equal, divided = {}, {}
+    equal = {}
+    divided = {}
     for path, (dtype, shape, pieces) in read["equal"].items():
         equal[path] = TensorRecord(dtype, tuple(shape), _pieces(path, dtype, shape, pieces, rooms))
     texts, lengths = read.pop("tables", None), np.array(rooms, np.int64)

@@ -75,7 +75,8 @@ class CheckpointFiles:
     """The files of a checkpoint, opened on demand and kept in an LRU cache."""
 
     def __init__(self, folder: Path, manifest: Manifest):
-        self.manifest, self._folder = manifest, folder
+        self.manifest = manifest
+        self._folder = folder
         self._open: OrderedDict[int, TensorFile] = OrderedDict()
         self.max_open = OPEN_FILES
         self.prefetched: dict[tuple[Any, ...], list[Array]] = {}
@@ -186,7 +187,8 @@ class _Tensors(Mapping[Any, "TensorInFiles"]):
     """The tensors of one rank by path; those of others by path and rank."""
 
     def __init__(self, files: CheckpointFiles, rank: int):
-        self._files, self._rank = files, rank
+        self._files = files
+        self._rank = rank
 
     def __getitem__(self, key: str | tuple[str, int]) -> "TensorInFiles":
         path, rank = key if isinstance(key, tuple) else (key, self._rank)

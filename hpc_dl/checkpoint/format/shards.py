@@ -28,7 +28,9 @@ from hpc_dl.checkpoint.saving.snapshot import DeviceTensor
 #: Smaller tensors are not split among writers.
 SMALL = 1 << 16
 #: Name prefixes in a shard: per-rank tensors, replicated tensors, and pieces of replicated ones.
-OWN, EQUAL, CUT = "own/", "equal/", "cut/"
+OWN = "own/"
+EQUAL = "equal/"
+CUT = "cut/"
 #: The name prefix of pieces of sharded tensors.
 PART = "part/"
 #: Key of the file's header for the structure of the rank's state.

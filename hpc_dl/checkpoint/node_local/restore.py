@@ -330,6 +330,7 @@ def _unpack(packed: Array) -> dict[int, Flat]:
             array = np.empty(shape, type_of(name))
             end = begin + array.nbytes
             array.reshape(-1).view(np.uint8)[:] = packed[begin:end]
-            arrays[path], begin = array, end
+            arrays[path] = array
+            begin = end
         states[number] = Flat(structure, arrays)
     return states

@@ -84,7 +84,8 @@ class LibraryPart:
 
     def __init__(self, name: str, thing: Any):
         """Wrap ``thing``; errors call it ``name``."""
-        self.name, self.thing = name, thing
+        self.name = name
+        self.thing = thing
 
     def rank_state(self) -> Any:
         return self.thing.rank_state() if isinstance(self.thing, PerRank) else None

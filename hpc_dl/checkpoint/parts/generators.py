@@ -220,7 +220,8 @@ class DeviceGenerator:
     """The default generator of one accelerator. Accessing it creates no context on the device."""
 
     def __init__(self, module: Any, index: int):
-        self._module, self._index = module, index
+        self._module = module
+        self._index = index
 
     def read(self) -> Any:
         return self._module.get_rng_state(self._index)
@@ -316,7 +317,9 @@ class LazyGenerator:
             replace: Replaces the generator, or resets it with None.
             make: Creates a new generator.
         """
-        self._find, self._replace, self._make = find, replace, make
+        self._find = find
+        self._replace = replace
+        self._make = make
 
     def read(self) -> list[Any]:
         generator = self._find()

@@ -551,7 +551,8 @@ class ZeroRedundancyState:
                 f"{name}: a ZeroRedundancyOptimizer with overlap_with_ddp=True has no state until "
                 "training has started, so it cannot be restored; pass overlap_with_ddp=False"
             )
-        self._name, self._optimizer = name, optimizer
+        self._name = name
+        self._optimizer = optimizer
 
     def whole_parameters(self) -> Sequence[Sequence[torch.Tensor]]:
         """Return the parameters of all ranks, by group."""

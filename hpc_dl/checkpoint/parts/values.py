@@ -117,7 +117,8 @@ class ContainerEntry(Values):
 
     def __init__(self, name: str, container: Any, key: Any):
         super().__init__(name, container[key])
-        self._container, self._key = container, key
+        self._container = container
+        self._key = key
 
     def load(self, state: Any) -> None:
         if not _is_empty(state):

@@ -27,9 +27,11 @@ from hpc_dl.errors import CheckpointError, HpcDlError, NotInitializedError
 from hpc_dl.world import CallSignature, Group, current, is_initialized
 
 #: Tags of messages.
-_LENGTH, _DATA = 1, 2
+_LENGTH = 1
+_DATA = 2
 #: Seconds between two polls for a message: short at first, then longer.
-_FIRST_PAUSE, _LONGEST_PAUSE = 5e-5, 2e-3
+_FIRST_PAUSE = 5e-5
+_LONGEST_PAUSE = 2e-3
 #: An error message lists at most this many of the ranks that failed.
 _RANKS_SHOWN = 8
 
@@ -184,7 +186,8 @@ class Ranks(ABC):
         if error is not None:
             outcome["ranks"] = [self.rank]
         outcome = self.reduce(outcome, functools.partial(_combine_outcomes, combine))
-        answer, parts = None, None
+        answer = None
+        parts = None
         if self.rank == 0:
             if "error" not in outcome:
                 outcome, error = _try(functools.partial(finish, outcome["result"]))
@@ -375,7 +378,8 @@ class RanksOverCollectives(Ranks):
 
     def __init__(self, comm: Communicator):
         self.comm: Communicator = comm
-        self.rank, self.size = comm.rank, comm.size
+        self.rank = comm.rank
+        self.size = comm.size
 
     def gather(self, value: Any) -> list[Any]:
         arrays = self.comm.allgather(_encoded(value))

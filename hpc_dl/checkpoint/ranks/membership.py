@@ -158,7 +158,8 @@ class ElasticRanks:
         Raises:
             CheckpointError: The call failed for another reason.
         """
-        lost, failure = False, None
+        lost = False
+        failure = None
         try:
             call()
         except PeerFailedError:
@@ -189,7 +190,8 @@ class ElasticRanks:
 
     def begin(self, things: Iterable[object]) -> None:
         """Report the initial membership to newly tracked objects."""
-        members, number = self.members, self.comm.member.number
+        members = self.members
+        number = self.comm.member.number
         earlier = list[tuple[int, ...]]()
         # Anticipate the admission; the other members' numbers do not matter yet.
         if self.comm.is_new:
@@ -207,7 +209,8 @@ class ElasticRanks:
         """Record the end of a step, and report to the objects which ranks contributed to it."""
         if step is not None:
             self.comm.steps = step
-        steps, before = self.comm.confirmed_steps, self._steps
+        steps = self.comm.confirmed_steps
+        before = self._steps
         self.reduces_in_steps = self._reduced and steps != before
         self._steps, self._reduced = steps, steps != before
         self.is_between_steps = self._reduced or not steps

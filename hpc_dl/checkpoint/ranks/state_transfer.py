@@ -112,7 +112,8 @@ def send_state(
         if array.nbytes < SMALL or _address(source) not in addresses:
             changing[str(number)] = array
     arrays.update(HostBuffer().copy(Flat(None, changing)).tensors)
-    connections, number = comm.member.connections, comm.member.number
+    connections = comm.member.connections
+    number = comm.member.number
     label = _label(comm, number)
 
     def send() -> None:

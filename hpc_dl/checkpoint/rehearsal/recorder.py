@@ -53,7 +53,8 @@ class Recorder:
     def __init__(self, folder: Path):
         self._folder, self._run = folder, folder.parent / RUN
         self._plan = Plan(*json.loads((folder / PLAN).read_text()))
-        self._count, self._began = 0, 0.0
+        self._count = 0
+        self._began = 0.0
         self._owner: object = None
         self._number = 0
         self._reported: set[str] = set()

@@ -192,7 +192,8 @@ def _batches(reads: Iterable[PendingRead], window: int) -> Iterator[list[Pending
             read = PendingRead(file, name, begin + start, data[start : start + window])
             if batch and used + len(read.target) > window:
                 yield batch
-                batch, used = [], 0
+                batch = []
+                used = 0
             batch.append(read if start + window < len(data) else read._replace(then=then))
             used += len(read.target)
     if batch:
@@ -230,7 +231,9 @@ class _FormerRanks:
     def __init__(
         self, files: CheckpointFiles, ranks: Ranks, averaged: Mapping[str, Callable[[Any], Any]]
     ):
-        self._files, self._ranks, self._averaged = files, ranks, averaged
+        self._files = files
+        self._ranks = ranks
+        self._averaged = averaged
         self._mine = assign_shards(files, ranks)
         self._residuals: dict[str, _Residual] = {}
         self._first_holders: dict[str, int] = {}

@@ -48,8 +48,11 @@ class StateLoader:
         on_divergence: DivergenceHandler,
         omissions: OmissionChecks,
     ):
-        self._session, self._tracked, self._omissions = session, tracked, omissions
-        self._monitor, self._on_divergence = monitor, on_divergence
+        self._session = session
+        self._tracked = tracked
+        self._omissions = omissions
+        self._monitor = monitor
+        self._on_divergence = on_divergence
 
     def load_checkpoint(self, step: int | None) -> int | None:
         """Load the newest usable checkpoint, or that of ``step``; return its step. Collective."""

@@ -53,9 +53,15 @@ class SaveSession:
         retention: Retention,
         async_save: bool,
     ):
-        self.directory, self.group, self.membership = directory, group, membership
-        self._tracked, self._monitor, self._rollbacks = tracked, monitor, rollbacks
-        self._interval, self._retention, self._async_save = interval, retention, async_save
+        self.directory = directory
+        self.group = group
+        self.membership = membership
+        self._tracked = tracked
+        self._monitor = monitor
+        self._rollbacks = rollbacks
+        self._interval = interval
+        self._retention = retention
+        self._async_save = async_save
         self.elastic = membership if isinstance(membership, ElasticRanks) else None
         """The membership of an elastic job, or None in other jobs."""
         self.watcher = StopWatcher()

@@ -25,7 +25,9 @@ class Shutdown:
     """
 
     def __init__(self, session: SaveSession, monitor: DivergenceMonitor, unsaved: UnsavedHistory):
-        self._session, self._monitor, self._unsaved = session, monitor, unsaved
+        self._session = session
+        self._monitor = monitor
+        self._unsaved = unsaved
         self.stopping = False
         """Whether the ranks have begun to stop, after which training cannot continue."""
         self.is_closed = False
@@ -46,7 +48,8 @@ class Shutdown:
             TrainingDivergedError: The parameters are not finite.
         """
         self.stopping = True
-        session, writer = self._session, self._session.writer
+        session = self._session
+        writer = self._session.writer
         report = log.warning if session.ranks.rank == 0 else log.debug
         advice = "" if session.watcher.is_in_slurm else "; repeat the signal to exit immediately"
         report("stopping %s: saving step %d%s", reason, step, advice)

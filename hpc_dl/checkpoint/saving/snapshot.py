@@ -59,7 +59,9 @@ class DeviceTensor:
             transfer: Copies it for a background save. With None, it is copied while it is written.
             elements: A range of the flattened tensor. By default the whole tensor is written.
         """
-        self.tensor, self.digest, self.transfer = tensor, digest, transfer
+        self.tensor = tensor
+        self.digest = digest
+        self.transfer = transfer
         self.dtype = numpy_dtype(tensor)
         self.shape: tuple[int, ...] = tuple(tensor.shape) if elements is None else (len(elements),)
         self.nbytes = math.prod(self.shape) * self.dtype.itemsize

@@ -58,14 +58,16 @@ class Writer:
             review: Is called when a save begins, and may return a function to call after it.
         """
         self._review = review
-        self.destination, self._monitor = destination, monitor
+        self.destination = destination
+        self._monitor = monitor
         self.divergence: Divergence | None = None
         """Set if the last checkpoint has non-finite parameters."""
         self.last_complete: int | None = None
         """The step of the last checkpoint that is known to be complete."""
         self.stall_seconds = self.write_seconds = 0.0
         """Seconds for which the last save blocked training, and that it then took to write."""
-        self._retention, self._background = retention, background
+        self._retention = retention
+        self._background = background
         self._buffer, self._pinned = HostBuffer(), PinnedBuffer()
         self._has_reserved = False
         self._task: SaveTask | None = None
@@ -273,7 +275,8 @@ class SaveTask:
     """A save on a background thread, which the process waits for at exit."""
 
     def __init__(self, step: int, call: Callable[[], None]):
-        self.step, self._call = step, call
+        self.step = step
+        self._call = call
         self.error: Exception | None = None
         self._thread = threading.Thread(target=self._run, name="hpc_dl.checkpoint", daemon=True)
         atexit.register(self.wait)

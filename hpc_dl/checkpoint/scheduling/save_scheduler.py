@@ -154,7 +154,9 @@ class SaveScheduler:
 
     def __init__(self, interval: Interval, nodes: int, now: Callable[[], float] = time.monotonic):
         """Start timing with the clock ``now``; ``nodes`` is the number of nodes that may fail."""
-        self._interval, self.nodes, self._now = interval, nodes, now
+        self._interval = interval
+        self.nodes = nodes
+        self._now = now
         self._timings = Timings()
         self._step_began = self._save_began = self._exchanged_at = now()
         self.longest_gap = 0.0
@@ -244,7 +246,8 @@ class SaveScheduler:
             exchange_seconds: The duration of that call on this rank.
         """
         self._exchange_seconds = exchange_seconds
-        step, previous = agreed.step, self._exchanged_step
+        step = agreed.step
+        previous = self._exchanged_step
         due = self.is_due(agreed)
         if agreed.is_local:
             wait = self._steps_in_background(agreed, 0.0 if due else agreed.elapsed)
@@ -262,7 +265,8 @@ class SaveScheduler:
 
     def is_due(self, agreed: "RankStatus") -> bool:
         """Return whether the interval between two saves has passed."""
-        step, previous = agreed.step, self._exchanged_step
+        step = agreed.step
+        previous = self._exchanged_step
         return self._interval.is_due(step, previous, agreed.elapsed, agreed.measured, self.nodes)
 
     def _steps_in_background(self, agreed: "RankStatus", elapsed: float) -> int:

@@ -42,7 +42,8 @@ class StatusExchange:
         """The step since which a save or a stop waits for an update. Equal on all ranks."""
         self._stop_began: float | None = None
         """The time on this rank's clock since which a stop waits for an update."""
-        self._session, self._monitor = session, monitor
+        self._session = session
+        self._monitor = monitor
         self._strategy_steps = _strategy_steps()
         """The world's count of steps under a strategy, as of the last exchange."""
 
@@ -75,7 +76,8 @@ class StatusExchange:
             act: Receives the agreed status, whether a save is due, and ``synchronised``. It is
                 not called if an exchange in the background has shown that there is nothing to do.
         """
-        scheduler, group = self._session.scheduler, self._session.group
+        scheduler = self._session.scheduler
+        group = self._session.group
         # The background thread of a job that may lose ranks would have to recover from that.
         may_lose_ranks = self._session.elastic is not None or isinstance(group.comm, FaultTolerant)
         steps = _strategy_steps()
@@ -143,7 +145,8 @@ class StatusExchange:
 
     def _status(self, synchronised: bool, is_local: bool) -> RankStatus:
         """Return this rank's contribution to an exchange."""
-        writer, scheduler = self._session.writer, self._session.scheduler
+        writer = self._session.writer
+        scheduler = self._session.scheduler
         watcher = self._session.watcher
         # What the next exchange in the background finds is read only at the one after it.
         gaps = 2 if is_local else 1

@@ -69,7 +69,8 @@ class StopWatcher:
     """
 
     def __init__(self, deadline: float | None = None, now: Callable[[], float] = time.time) -> None:
-        self.deadline, self._now = deadline, now
+        self.deadline = deadline
+        self._now = now
         self._reason: Reason | None = None
         self._first_received: dict[int, float] = {}
         self._previous_handlers: dict[int, Any] = {}

@@ -60,7 +60,8 @@ class OmissionChecks:
         self._tracked: TrackedObjects = weakref.proxy(tracked)
         self._accumulation: Accumulation = weakref.proxy(accumulation)
         tracked.check_state = self.check_state
-        self._group, self._settings = group, settings
+        self._group = group
+        self._settings = settings
         # Values are replaced and never modified, because a background save may be reading them.
         settings.update(optimizers={}, batches={}, rates={}, schedulers={})
         settings[_UNSALTED] = samplers.has_unsalted_seeds
@@ -119,7 +120,9 @@ class OmissionChecks:
 
     def after_restore(self, step: int, settings: Mapping[str, Any]) -> None:
         """Record what was loaded; ``settings`` are those of the run that saved it."""
-        self.awaits_step, self._restored_step, self._saved_settings = True, step, settings
+        self.awaits_step = True
+        self._restored_step = step
+        self._saved_settings = settings
         # Checkpoints without any settings are older than hvd.DataLoader.
         samplers.has_unsalted_seeds = settings.get(_UNSALTED, bool(settings))
         self._counted.update({x: use.counted for x, use in live_samplers()})

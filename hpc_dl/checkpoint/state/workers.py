@@ -21,7 +21,8 @@ WORKER = "_hpc_dl_worker"
 #: The only key of a dict that stands for a tensor, and holds the copies of all workers.
 BY_WORKER = "by worker"
 #: The entries that a strategy adds to the optimizer state of a parameter.
-GLOBAL_WEIGHTS, OUTER_MOMENTUM = "global_weights", "outer_momentum"
+GLOBAL_WEIGHTS = "global_weights"
+OUTER_MOMENTUM = "outer_momentum"
 #: The entry beside `GLOBAL_WEIGHTS` with the path of the parameter in the checkpoint, for exports.
 PARAMETER_PATH = "global weights of"
 #: The entry with the strides of a parameter that is not contiguous.

@@ -54,7 +54,8 @@ class CheckpointDirectory:
         self.hosts: list[str] = []
         self.deadline: float | None = None
         """The job's time limit, as a Unix time."""
-        self._node_local, self._owner = node_local, ""
+        self._node_local = node_local
+        self._owner = ""
         self._read_only = ""
         """The reason why this job cannot write to the directory, which it then does not lock."""
         # This runs git, so do it once: all ranks would wait for it at every reopening.

@@ -39,7 +39,8 @@ from hpc_dl.errors import CheckpointError
 
 log = logging.getLogger("hpc_dl.checkpoint")
 #: Seconds between an owner's heartbeats, and after which one on another host counts as dead.
-HEARTBEAT, LEASE = 5.0, 30.0
+HEARTBEAT = 5.0
+LEASE = 30.0
 #: The assumed maximum clock skew between hosts, in seconds.
 SKEW = 120.0
 #: Content of the file when its owner has released the directory.
@@ -82,7 +83,8 @@ class Lock:
         lost: str = "",
     ):
         self.owner = Owner.this(job, restart)
-        self._root, self._heartbeat = root, heartbeat
+        self._root = root
+        self._heartbeat = heartbeat
         self._path = _acquire(root, self.owner, lease, lost) / _FILE
         self._released = threading.Event()
         self._thread = threading.Thread(

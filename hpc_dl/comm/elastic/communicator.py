@@ -76,7 +76,8 @@ class ElasticCommunicator(MailboxCommunicator, Elastic):
         compile_sums_in_background()
         if queue is not None:
             self._queue = queue
-        self._member, self._connect = member, connect
+        self._member = member
+        self._connect = connect
         member.last_value = None
         self.members: tuple[int, ...] = ()
         """The member number of each rank, which unlike the rank never changes. A lost member
@@ -99,7 +100,8 @@ class ElasticCommunicator(MailboxCommunicator, Elastic):
         after a loss. If False, as within ``hvd.elastic.run``, calls and votes raise
         ``PeerFailedError``, and the survivors must call ``regroup`` after each such error.
         """
-        self._votes, self._answer = 0, True
+        self._votes = 0
+        self._answer = True
         self.met_view = 0
         """The view number of the last rendezvous."""
         self._in_attempt = self._broken = self._has_met = False
@@ -187,7 +189,8 @@ class ElasticCommunicator(MailboxCommunicator, Elastic):
         self._queue.run(self._wait_for_admission)
 
     # Released names.
-    is_joining, join = is_new, wait_for_admission
+    is_joining = is_new
+    join = wait_for_admission
     repeats = renamed_attribute("retries_collectives")
 
     def _wait_for_admission(self) -> None:
@@ -376,7 +379,9 @@ class ElasticCommunicator(MailboxCommunicator, Elastic):
         return answer
 
     def _vote(self, succeeded: bool) -> bool:
-        votes, members, view = self._votes, self.members, self._member.view
+        votes = self._votes
+        members = self.members
+        view = self._member.view
         row = np.array([succeeded, bool(view.waiting or view.retiring)], np.int64)
         try:
             rows = self.attempt(lambda: self._exchange_votes(row))

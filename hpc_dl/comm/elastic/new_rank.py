@@ -91,7 +91,8 @@ def _copy(x: Any) -> Any:
 MAX_BYTES = 1 << 20
 #: The limit for all recorded values together.
 MAX_TOTAL_BYTES = 64 << 20
-_REQUESTS, _ANSWERS = "broadcast history: requests", "broadcast history: answers"
+_REQUESTS = "broadcast history: requests"
+_ANSWERS = "broadcast history: answers"
 _NOTHING = np.empty(0, np.uint8)
 _POLL_INTERVAL = 1e-3
 
@@ -165,7 +166,8 @@ class BroadcastHistory:
 
     def read(self, flat: Array) -> None:
         """Overwrite the 1-D ``flat`` with the next recorded value, if it has the same size."""
-        number, value = self._read, None
+        number = self._read
+        value = None
         self._read += 1
         if _is_kept(flat):
             value = self._ask(number)

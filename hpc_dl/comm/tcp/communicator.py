@@ -110,7 +110,8 @@ class FixedTcpCommunicator(QuickSums, ThroughHost, MailboxCommunicator):
         """Connect the given members. Collective: each of them must call it."""
         super().__init__(0, 0)
         self._queue = _make_queue(self.name)
-        self._member, self._label = member, label
+        self._member = member
+        self._label = label
         self._assign_ranks(members)
         member.add_listener(self)
         self.remove_members(set(member.view.lost))
@@ -443,14 +444,16 @@ class TcpCommunicator(FixedTcpCommunicator):
         self._member.publish(f"{self._label}|{label}", text)
 
     # Strategies written for the first release use these names.
-    regroup, mail = rendezvous, member_messages
+    regroup = rendezvous
+    mail = member_messages
 
 
 class MemberMessages:
     """Point-to-point messages addressed by member number; those for lost members are dropped."""
 
     def __init__(self, member: Member, label: str, watchdog: StallWatchdog | None = None):
-        self._connections, self._label = member.connections, label
+        self._connections = member.connections
+        self._label = label
         self._mailbox = member.connections.mailbox(label)
         self.rank, self.size = member.number, len(member.connections.peers)
         self.watchdog = watchdog
@@ -499,7 +502,9 @@ class GroupMessages:
         watchdog: StallWatchdog,
     ):
         self.rank, self.size = rank, len(members)
-        self._connections, self._label, self._members = connections, label, members
+        self._connections = connections
+        self._label = label
+        self._members = members
         self._mailbox = connections.mailbox(label)
         self._watchdog = watchdog
         self.collectives = 0
@@ -581,7 +586,10 @@ class MessageTurns:
     """
 
     def __init__(self, messages: GroupMessages, ranks: Sequence[int], tag: int, most: int):
-        self._messages, self._ranks, self._tag, self._most = messages, ranks, tag, most
+        self._messages = messages
+        self._ranks = ranks
+        self._tag = tag
+        self._most = most
         self._own = ranks.index(messages.rank)
         self._under_way: deque[tuple[int, Array]] = deque()
 

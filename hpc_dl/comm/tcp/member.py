@@ -111,7 +111,8 @@ class Member:
         on_evicted: Callable[[str], object] | None = None,
         node: str | None = None,
     ):
-        self.address, self.secret = address, secret
+        self.address = address
+        self.secret = secret
         self._on_evicted = _end_process if on_evicted is None else on_evicted
         self._link = _connect_to_roster(address, secret)
         host = self._link.getsockname()[0]
@@ -225,7 +226,8 @@ class Member:
         self._send({"serves": None})
 
     # Released names.
-    join_as_worker, join_as_server = request_admission, register_as_server
+    join_as_worker = request_admission
+    join_as_server = register_as_server
 
     def drain(self, server: int) -> None:
         """Ask a server to hand over its shards and leave."""

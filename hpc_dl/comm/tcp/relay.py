@@ -44,7 +44,9 @@ class Relay:
         on_update: Callable[[list[Any]], object],
         to_roster: Callable[[Any], object],
     ):
-        self._connections, self._on_update, self._to_roster = connections, on_update, to_roster
+        self._connections = connections
+        self._on_update = on_update
+        self._to_roster = to_roster
         self._lock = threading.Lock()
         self._workers: Sequence[int] = ()
         """The workers on this node in ascending order. The first one collects their arrivals."""

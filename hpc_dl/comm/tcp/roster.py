@@ -38,7 +38,8 @@ MAX_HEARTBEAT_RATE = 4096
 GAP_FACTOR = 4.0
 #: Bounds of the timeout, in seconds. It applies to hung processes: a killed one is detected
 #: immediately by its closed connection. Loading a large library may delay heartbeats for seconds.
-MIN_TIMEOUT, MAX_TIMEOUT = 15.0, 120.0
+MIN_TIMEOUT = 15.0
+MAX_TIMEOUT = 120.0
 #: Timeout, in seconds, of a process that is known to be stopped.
 STOPPED_TIMEOUT = 3.0
 #: Seconds per member between two updates, during which changes are coalesced. This bounds the
@@ -46,7 +47,8 @@ STOPPED_TIMEOUT = 3.0
 _UPDATE_PAUSE = 50e-6
 #: An update that a relay has not delivered is overdue after this many seconds, plus the time to
 #: send it to all nodes at this many bytes per second.
-_RELAY_TIMEOUT, _RELAY_BANDWIDTH = 1.0, 100e6
+_RELAY_TIMEOUT = 1.0
+_RELAY_BANDWIDTH = 100e6
 #: The reason recorded for a member whose process has exited, until its exit code is known.
 CONNECTION_BROKEN = "its connection broke"
 
@@ -106,7 +108,8 @@ class Roster:
         """Completed training steps, as last reported by the workers."""
         self.run_folder = ""
         """The run directory, once a worker has reported it."""
-        self._kill_member, self._is_stopped = kill_member, is_stopped
+        self._kill_member = kill_member
+        self._is_stopped = is_stopped
         self._evicts_silent = evicts_silent
         self._next_number = workers + servers
         self._most_workers = workers if most_workers is None else most_workers
@@ -132,7 +135,8 @@ class Roster:
         self._departed: set[int] = set()
         """Members that have left or were evicted in this batch, and are still in the view."""
         self._announced = _Announced(self._view, {}, 0)
-        self._has_news, self._next_update = False, 0.0
+        self._has_news = False
+        self._next_update = 0.0
         self._sequence = 0
         """The sequence number of the latest update."""
         self._updates: dict[int, _Update] = {}

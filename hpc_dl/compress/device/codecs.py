@@ -40,14 +40,19 @@ class DeviceLevels(DeviceCodec):
 
     def __init__(self, codec: Levels):
         super().__init__(codec)
-        self.block, self.width, self.random = codec.block, codec.width, codec.random
+        self.block = codec.block
+        self.width = codec.width
+        self.random = codec.random
         self.numbers = 2 if codec.has_middle else 1
-        self._kind, self._has_middle = codec.kind, codec.has_middle
+        self._kind = codec.kind
+        self._has_middle = codec.has_middle
         self._per = 8 // codec.width
         self._half = ((1 << codec.width) - (1 if codec.kind == MIN_MAX else 2)) / 2
 
     def _encode(self, values: torch.Tensor, draws: torch.Tensor) -> Encoded:
-        middles, steps, codes = [], [], []
+        middles = []
+        steps = []
+        codes = []
         drawn = draws.view(-1)
         for rows in blocks_of(values, self.block):
             count = rows.numel()
@@ -159,7 +164,9 @@ def _order(words: torch.Tensor) -> torch.Tensor:
 class DeviceNatural(DeviceCodec):
     """Natural compression on a device: a sign and seven exponent bits, rounded stochastically."""
 
-    block, width, random = 1024, 8, True
+    block = 1024
+    width = 8
+    random = True
 
     def _encode(self, values: torch.Tensor, draws: torch.Tensor) -> Encoded:
         drawn = draws.to(torch.int32)
@@ -184,7 +191,9 @@ class DeviceNatural(DeviceCodec):
 class DeviceOneBit(DeviceCodec):
     """``onebit`` on a device: signs, and the mean magnitude of each block."""
 
-    block, width, numbers = BLOCK, 1, 1
+    block = BLOCK
+    width = 1
+    numbers = 1
 
     def _encode(self, values: torch.Tensor, draws: torch.Tensor) -> Encoded:
         scales = [
@@ -201,7 +210,10 @@ class DeviceOneBit(DeviceCodec):
 class DeviceSignSgd(DeviceCodec):
     """``signsgd`` on a device: signs without a scale."""
 
-    block, width, random, values_per_draw = 8, 1, True, 8
+    block = 8
+    width = 1
+    random = True
+    values_per_draw = 8
 
     def _encode(self, values: torch.Tensor, draws: torch.Tensor) -> Encoded:
         zero = pack_bits((values == 0).view(torch.uint8)) & (draws >> 16).to(torch.uint8)
@@ -217,14 +229,16 @@ class DeviceSignSgd(DeviceCodec):
 class DeviceFloat8(DeviceCodec):
     """``fp8`` on a device: e4m3 rounded to nearest, with a scale per block."""
 
-    width, numbers = 8, 1
+    width = 8
+    numbers = 1
 
     def __init__(self, codec: Float8):
         super().__init__(codec)
         self.block = codec.block
 
     def _encode(self, values: torch.Tensor, draws: torch.Tensor) -> Encoded:
-        scales, codes = [], []
+        scales = []
+        codes = []
         for rows in blocks_of(values, self.block):
             scale = divide(rows.abs().amax(1).clamp_(max=_LIMIT), _LARGEST_E4M3)
             inverse = torch.where(scale > _TINY, divide(1.0, scale), 0.0)
@@ -296,7 +310,8 @@ class DeviceInt8Residual(DeviceResidual):
         self._scales.mul_(factor)
 
     def _rounded(self, values: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-        scales, levels = [], []
+        scales = []
+        levels = []
         for rows in blocks_of(values, RESIDUAL_BLOCK):
             scale = divide(rows.abs().amax(1), 127.0)
             inverse = torch.where(scale > _TINY, divide(1.0, scale), 0.0)

@@ -41,7 +41,8 @@ class DevicePowerSgd:
     """The power iteration for one bucket. The Q of all its matrices is one flat tensor."""
 
     def __init__(self, compressor: PowerSgd, unit: Unit, device: torch.device):
-        self._compressor, self._device = compressor, device
+        self._compressor = compressor
+        self._device = device
         self._layout = layout = layout_of(unit, compressor.rank)
         self._batches = [
             (members, upload(rows, device))
@@ -131,7 +132,8 @@ class DevicePowerSgd:
 
     def _orthonormal(self, p_all: torch.Tensor) -> list[torch.Tensor]:
         """Return each matrix's P with orthonormal columns."""
-        rank, matrices = self._layout.rank, self._layout.matrices
+        rank = self._layout.rank
+        matrices = self._layout.matrices
         rows = torch.nn.functional.pad(p_all.view(-1, rank).double(), (0, 0, 0, 1))
         ps: dict[int, torch.Tensor] = {}
         for members, table in self._batches:

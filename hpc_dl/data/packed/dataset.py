@@ -34,7 +34,8 @@ KEY = "__key__"
 #: samples.
 BLOCK_BYTES, BLOCK_SAMPLES = 4 << 20, 256
 #: The read-ahead distance in batches, and the number of concurrent reads.
-BATCHES, THREADS = 8, 2
+BATCHES = 8
+THREADS = 2
 #: Staging sets it to 1 where the node's copy of the data holds only its ``home_shards``.
 SHARE = "HPC_DL_DATA_SHARE"
 
@@ -82,7 +83,8 @@ class PackedDataset:
         for name in (*self.columns, *raw):
             if name not in known and name != KEY:
                 raise OptionError.unknown("column", name, [*known, KEY])
-        self._known, self._raw = known, raw
+        self._known = known
+        self._raw = raw
         self._suffixes = {suffix for column in known.values() for suffix in column.suffixes}
         # `_decoded` knows no keys, and uses up the members of a column.
         distinct = len(self._suffixes) == sum(len(column.suffixes) for column in known.values())
@@ -421,7 +423,8 @@ def find_placement(folder: str, checksum: str) -> NodePlacement:
     from hpc_dl import world
 
     group = world.current().group
-    comm, elastic = group.comm, group.elastic
+    comm = group.comm
+    elastic = group.elastic
     if elastic is not None:
         # New ranks replay the initial broadcasts, but no other collective.
         first, fixed = world.broadcast_object(((folder, checksum), _has_only_share()))

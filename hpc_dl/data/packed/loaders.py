@@ -26,7 +26,9 @@ class PackedLoader:
         """
         if workers < 0:
             raise OptionError(f"workers={workers}: must not be negative")
-        self.data, self.sampler, self.workers = data, sampler, workers
+        self.data = data
+        self.sampler = sampler
+        self.workers = workers
 
     def __len__(self) -> int:
         """Return the number of batches in a full epoch."""

@@ -48,7 +48,8 @@ MANIFEST = "packed.json"
 UNFINISHED = ".packing"
 #: The suffix of the only member of a sample that has no value in any column.
 EMPTY = "empty"
-FORMAT, VERSION = "hpc_dl packed data set", 1
+FORMAT = "hpc_dl packed data set"
+VERSION = 1
 
 #: How the members of a column are stored:
 #:

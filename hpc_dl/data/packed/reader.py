@@ -71,7 +71,9 @@ class SplitReader:
 
     def __init__(self, folder: Path, shards: Sequence[Shard], verify: bool = False):
         """Open shards lazily, so that thousands of nodes do not all stat every shard."""
-        self.folder, self.shards, self._verifies = folder, shards, verify
+        self.folder = folder
+        self.shards = shards
+        self._verifies = verify
         self.starts: Indices = np.cumsum([0, *(shard.samples for shard in shards)], dtype=np.int64)
         """The index of each shard's first sample, followed by the total number of samples."""
         self._original = _original_folder(folder)
@@ -129,7 +131,8 @@ class SplitReader:
 
     def _read_encoded(self, indices: Indices) -> Iterator[bytes]:
         """Yield each sample's raw bytes from one read, unchecked: checks would double the time."""
-        opened, pread = self._files.get, os.pread
+        opened = self._files.get
+        pread = os.pread
         for shard, number in self._locate(indices):
             if (file := opened(shard)) is None:
                 file = self._open(shard)

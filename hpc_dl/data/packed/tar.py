@@ -16,9 +16,11 @@ BLOCK = 512
 #: The end-of-archive marker.
 END = bytes(2 * BLOCK)
 #: Bytes of the two fields of a header that hold a path.
-_NAME, _PREFIX = 100, 155
+_NAME = 100
+_PREFIX = 155
 #: Bytes of a key's last part, and of a suffix: with the dot they fit into the name.
-_STEM, LONGEST_SUFFIX = 59, 40
+_STEM = 59
+LONGEST_SUFFIX = 40
 _LARGEST = 8**11 - 1
 _MODE_AND_OWNER = b"0000644\0" + b"0000000\0" * 2
 _TYPE_TO_PREFIX = (b"0" + bytes(100) + b"ustar\x0000").ljust(345 - 156, b"\0")
@@ -93,7 +95,9 @@ def decode_sample(data: bytes, begin: int = 0, end: int | None = None) -> Sample
         ValueError: The bytes are not a valid sample.
     """
     end = len(data) if end is None else end
-    members, stem, at = {}, b"", begin
+    members = {}
+    stem = b""
+    at = begin
     while at + BLOCK <= end:
         stem, suffix, size = _parse_header(data, at)
         at += BLOCK
@@ -138,7 +142,10 @@ def read_sample(read: Callable[[int, int], bytes], begin: int, end: int) -> Samp
     Raises:
         ValueError: The bytes from ``begin`` to ``end`` are not a valid sample.
     """
-    members, stem, header, at = {}, b"", b"", begin
+    members = {}
+    stem = b""
+    header = b""
+    at = begin
     while at + BLOCK <= end:
         header = read(at, at + BLOCK)
         stem, suffix, size = _parse_header(header, 0)

@@ -20,7 +20,8 @@ COLUMNS = tuple(
     Column(name, "tokens", (f"{name}.npy",), label=name == "labels") for name in (*INPUTS, "labels")
 )
 #: The reasons under which the manifest lists examples that are too long.
-TRUNCATED, DROPPED = "beyond --length", "no answer starts within --length"
+TRUNCATED = "beyond --length"
+DROPPED = "no answer starts within --length"
 
 
 class Conversations(NamedTuple):

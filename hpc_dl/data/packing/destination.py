@@ -35,7 +35,9 @@ log = logging.getLogger("hpc_dl")
 
 #: Seconds to wait for the lock: the workers of a pack that was killed end a moment later.
 LOCK_TIMEOUT = 5.0
-_LOCK, _ARGUMENTS, _RECEIPT = "lock", "arguments.json", ".receipt"
+_LOCK = "lock"
+_ARGUMENTS = "arguments.json"
+_RECEIPT = ".receipt"
 #: The file that names every part of the source that was not packed.
 LEFT_OUT = "left-out.txt"
 _OURS = re.compile(

@@ -41,7 +41,8 @@ TABLE_FORMATS = ("csv", "jsonl", "parquet", "arrow")
 LABEL_FORMATS = ("csv", "jsonl", "parquet")
 _ZARR_MARKERS = ("zarr.json", ".zgroup", ".zarray")
 #: The format is detected from this many files, and this many tables are examined for file names.
-_LOOKED_AT, _SNIFFED = 2000, 50
+_LOOKED_AT = 2000
+_SNIFFED = 50
 #: Bytes at the start of a table that show whether it lists files.
 _HEAD = 1 << 14
 

@@ -86,11 +86,14 @@ _NESTING = 2
 #: A dry run extracts archives of at most this many bytes, into a temporary directory.
 _DRY_RUN_BYTES = 200_000_000
 #: The trial converts this many parts, each for this many seconds or 1/_SHARE of its bytes.
-_TRIED, _SECONDS, _SHARE = 3, 0.3, 10
+_TRIED = 3
+_SECONDS = 0.3
+_SHARE = 10
 #: Samples that are tried of a part, however slow they are.
 _FEWEST = 8
 #: The assumed disk bandwidth in bytes/s, and shuffling cost in s/sample.
-_DISK, _MIXING = 500e6, 15e-6
+_DISK = 500e6
+_MIXING = 15e-6
 
 
 class Estimate(NamedTuple):
@@ -171,7 +174,10 @@ class _Pack:
     """One attempt to pack a source."""
 
     def __init__(self, source: Path, out: Path, options: PackOptions, workers: Workers):
-        self.given, self.out, self.options, self.workers = source, out, options, workers
+        self.given = source
+        self.out = out
+        self.options = options
+        self.workers = workers
         self.path = source
         """The source, or the directory into which its archives were extracted."""
         self.tree = DirectoryTree()
@@ -333,7 +339,8 @@ class _Pack:
         return source
 
     def _open_table(self, format: str, files: Sequence[str]) -> Source:
-        path, options = self.path, self.options
+        path = self.path
+        options = self.options
         if format == "numpy" and path.is_dir() and has_sample_files(files, options):
             replace(options, samples=None).check("files")
             return open_folders(path, options, ARRAY, self.tree)

@@ -28,7 +28,8 @@ T = TypeVar("T")
 #: Size and time of the last change; a file that is missing has (0, 0).
 FileState = tuple[int, int]
 #: Threads that query the state of files, because a shared file system is slow to answer each.
-_THREADS, _PER_THREAD = 16, 1000
+_THREADS = 16
+_PER_THREAD = 1000
 
 
 class Skipped(NamedTuple):
@@ -136,7 +137,8 @@ def grouped(pieces: Iterable[T], size: Callable[[T], int], most: int) -> Iterato
         total += size(piece)
         if total >= most:
             yield group
-            group, total = [], 0
+            group = []
+            total = 0
     if group:
         yield group
 

@@ -15,7 +15,8 @@ from hpc_dl.errors import DataError
 
 log = logging.getLogger("hpc_dl")
 #: The number of broken samples that are printed, and that the manifest names.
-_SHOWN, _REASONS = 10, 100
+_SHOWN = 10
+_REASONS = 100
 #: The number of names that the manifest lists for each kind of omission.
 _NAMES = 20
 

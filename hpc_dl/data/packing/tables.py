@@ -95,7 +95,8 @@ _TEXT_COLUMNS = re.compile(r"text|caption|sentence|transcri|description|prompt|c
 #: Directories that only divide a large download, and so are not classes.
 _NUMBERED_PART = re.compile(r"(part|fold|batch|shard|chunk|images)[-_ ]?\d+$", re.IGNORECASE)
 #: Rows of each file that are examined for references to files, and the number of such files.
-_PROBED_ROWS, _PROBED_FILES = 100, 4
+_PROBED_ROWS = 100
+_PROBED_FILES = 4
 #: Bytes from which it pays to start workers for a scan.
 LARGE_SCAN = 30_000_000
 
@@ -107,7 +108,8 @@ class FileIndex:
     """Finds the file that a value in a table refers to."""
 
     def __init__(self, source: Path, listed: Sequence[str]):
-        self._source, self._listed = source, listed
+        self._source = source
+        self._listed = listed
 
     @cached_property
     def _by_name(self) -> dict[str, list[str]]:
@@ -400,7 +402,8 @@ class ChunkReader(NamedTuple):
         return self.rows.samples(self._rows())
 
     def _rows(self) -> Iterator[Row]:
-        joined, before = self.rows.joined, 0
+        joined = self.rows.joined
+        before = 0
         names = list(dict.fromkeys([*self.rows.names, *(self.column or ())]))
         for chunk, default in self.chunks:
             for row in chunk.read(names):
@@ -827,7 +830,8 @@ def _parts(
     sizes = [1 + sum(next(states)[0] for _ in own) for own in files]
     parts = []
     for numbers in grouped(range(len(listed)), sizes.__getitem__, rows.options.part_bytes):
-        own, done = [], 0
+        own = []
+        done = 0
         for number in numbers:
             done += sizes[number]
             own.append(listed[number]._replace(done=done))

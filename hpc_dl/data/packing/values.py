@@ -38,10 +38,13 @@ PICKLES = {
 }  # fmt: skip
 #: Pillow's formats -> their ending.
 _ENDING_OF = {"JPEG": "jpg", "MPO": "jpg", "JPEG2000": "jp2"}
-_NEAREST, _BICUBIC = 0, 3
+_NEAREST = 0
+_BICUBIC = 3
 _TIFF = (b"II*\0", b"MM\0*", b"II+\0", b"MM\0+")
 #: TIFF tags.
-_WIDTH_AND_HEIGHT, _BITS_PER_SAMPLE, _SAMPLES_PER_PIXEL = (256, 257), 258, 277
+_WIDTH_AND_HEIGHT = (256, 257)
+_BITS_PER_SAMPLE = 258
+_SAMPLES_PER_PIXEL = 277
 _EXTRA_SAMPLES = 338
 #: The number of TIFF files that decide how all images are stored.
 _SAMPLED = 32

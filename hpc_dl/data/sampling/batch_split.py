@@ -103,9 +103,11 @@ class Balance:
                 break
             middle = (enough + short) / 2
             if (ready := ready_after(middle)).sum() > units:
-                enough, too_many = middle, ready
+                enough = middle
+                too_many = ready
             else:
-                short, shares = middle, ready
+                short = middle
+                shares = ready
         # Give the remaining units to the ranks that would finish them first.
         order = np.argsort((shares + 1 + more) / paces, kind="stable")
         shares[order[shares[order] < most][: units - shares.sum()]] += 1

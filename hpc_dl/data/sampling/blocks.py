@@ -88,7 +88,8 @@ class BlockOrder:
 
     def __init__(self, order: Order, blocks: Blocks):
         """Rearrange the samples that ``order`` has in each epoch."""
-        self.blocks, self._length = blocks, order.length
+        self.blocks = blocks
+        self._length = order.length
         # A shorter epoch ends early, and so uses whole blocks instead of a few samples of each.
         self._order = replace(order, length=order.samples) if order.weights is None else order
         self._last: tuple[int, tuple[Assignment, ...], Indices] | None = None
@@ -108,7 +109,8 @@ class BlockOrder:
         nodes = self.blocks.nodes_of(members)
         period = per_step if per_step % len(nodes) else len(nodes)
         if not any(nodes):  # On one node the order does not depend on the ranks.
-            nodes, period = (0,), 1
+            nodes = (0,)
+            period = 1
         options = self.blocks.block, self.blocks.window, self.blocks.fixed
         new = Assignment(left.rest, len(left.returned) % period, period, nodes, *options)
         if left.rest >= self._length or (earlier and earlier[-1].continued(left.rest) == new):
@@ -118,7 +120,8 @@ class BlockOrder:
     def __call__(self, epoch: int, assignments: tuple[Assignment, ...]) -> Indices:
         """Return the order of an epoch; the caller must not change it."""
         last, self._last = self._last, None
-        order, done = None, 0
+        order = None
+        done = 0
         if last is not None and last[:2] == (epoch, assignments[: len(last[1])]):
             order, done = last[2], len(last[1])
         del last  # so that the order of the epoch before is not in memory beside this one
@@ -149,7 +152,8 @@ class BlockOrder:
 
     def _by_node(self, left: Indices, ends: Indices, epoch: int, assignment: Assignment) -> Indices:
         """Shuffle the sorted samples ``left`` within each node; ``ends`` delimits the nodes."""
-        shuffle, seed = self._order.shuffle, self._order.seed
+        shuffle = self._order.shuffle
+        seed = self._order.seed
         if not shuffle or not len(left):
             return left.copy()
         firsts, lengths = self._blocks(left, epoch, assignment)

@@ -148,7 +148,9 @@ class Dealer:
         With ``blocks``, the sample at place ``i`` of a global batch is in a shard of the node of
         rank ``i % size``, and no other node should have to read that shard.
         """
-        self.costs, self.budget, self.division = costs, budget, division
+        self.costs = costs
+        self.budget = budget
+        self.division = division
         self._nodes = np.array(nodes if any(nodes) else [0] * division.size)
         by_node = np.argsort(self._nodes, kind="stable")
         self._groups = np.split(by_node, np.cumsum(np.bincount(self._nodes))[:-1])
@@ -242,7 +244,8 @@ class DealtEpoch:
     """One rank's steps through an epoch order, computed on demand."""
 
     def __init__(self, dealer: Dealer, order: Indices):
-        self.dealer, self.order = dealer, order
+        self.dealer = dealer
+        self.order = order
         self.step = lru_cache(REMEMBERED)(partial(dealer.step, order))
         """Returns the `DealtStep` at a position."""
         self._plans: list[list[int]] = []

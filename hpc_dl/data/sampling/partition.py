@@ -16,7 +16,8 @@ Floats = NDArray[np.float64]
 #: From this number of ranks on, array operations deal faster than a heap.
 MANY_RANKS = 128
 #: The rounds of swaps, and how many of its smallest samples a rank offers in them.
-SWAPS, OFFERED = 2, 8
+SWAPS = 2
+OFFERED = 8
 
 
 def deal(costs: Floats, size: int, equal_counts: bool = False) -> Indices:

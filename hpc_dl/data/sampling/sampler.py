@@ -170,8 +170,11 @@ class ShardedSampler:
                     "assign all ranks to one node in blocks, so that every node reads all shards"
                 )
             check_world(shares, division)
-        self.batch_size, self._global_batch = batch_size, global_batch
-        self._order, self._division, self._balance = order, division, shares
+        self.batch_size = batch_size
+        self._global_batch = global_batch
+        self._order = order
+        self._division = division
+        self._balance = shares
         self._shares: SharesBySpeed | None = None
         self._begin_balance()
         self._position = Position(0, 0)
@@ -183,7 +186,8 @@ class ShardedSampler:
         self._uncounted = 0  # batches yielded since a step was counted
         self._members: tuple[int, ...] = ()  # Set only in an elastic job.
         self._unconfirmed: list[CountedStep] = []  # Steps since the last `follow_members`.
-        self._weight, self._was_read = 1.0, False
+        self._weight = 1.0
+        self._was_read = False
         self._redistributed = False  # The running loop must restart its loader.
         self._looped = False  # steps are counted by count(), whose loop ends each epoch
         self._all_have_batch = True  # Whether every rank has a batch in this step.
@@ -316,7 +320,8 @@ class ShardedSampler:
 
     def _next_lengths(self, steps: int = 1) -> list[int]:
         """Return the lengths of the next global batches, as far as the epoch has any."""
-        consumed, per_step = self._position.consumed, self._division.per_step
+        consumed = self._position.consumed
+        per_step = self._division.per_step
         if self._budget is not None:
             return [step.samples for step in islice(self._dealt().steps(consumed), steps)]
         whole, last = divmod(min(steps * per_step, self._shared(consumed)), per_step)
@@ -381,7 +386,8 @@ class ShardedSampler:
 
     def _own_batches(self, epoch: int | None = None) -> Iterator[Indices]:
         """Return an iterator over this rank's remaining batches; see `rest`."""
-        segment, start = self._segment, self._position.consumed
+        segment = self._segment
+        start = self._position.consumed
         if epoch is not None and epoch != self.epoch:
             segment, start = self._assigned(EpochSegment(epoch)), 0
         self._was_read = True
@@ -528,7 +534,9 @@ class ShardedSampler:
             yield from self._count_batches(ordered)
             if not self._redistributed:
                 break
-            self._redistributed, self._was_read, resumed = False, False, True
+            self._redistributed = False
+            self._was_read = False
+            resumed = True
         self._end_epoch(epoch)  # also where the other ranks had a batch more
 
     def _explain_restored_epoch(self) -> None:
@@ -574,7 +582,8 @@ class ShardedSampler:
             is_dropped = self._skip_list is not None and self._skip_list.drops(self._next_span())
             if isinstance(batch, FailedBatch) and not is_dropped:
                 yield batch
-            segment, began = self._segment, self._position
+            segment = self._segment
+            began = self._position
             own, samples = self.next_batch_size, self.advance()
             position = self._position
             self._all_have_batch = samples >= self._division.size or self._budget is not None
@@ -588,7 +597,8 @@ class ShardedSampler:
                 try:
                     yield batch
                 finally:
-                    self._in_batch, self._epoch_end = False, None
+                    self._in_batch = False
+                    self._epoch_end = None
             if self._redistributed:
                 return
             if self._shares is not None:
@@ -719,11 +729,13 @@ class ShardedSampler:
 
         A ``Checkpointer`` with ``on_divergence="rollback"`` calls this when it tracks the sampler.
         """
-        self._skip_list, self._name = skip_list, name
+        self._skip_list = skip_list
+        self._name = name
 
     def _next_span(self, steps: int = 1) -> Span:
         """Return the place of the next global batch. Returned samples precede the epoch's rest."""
-        segment, consumed = self._segment, self._position.consumed
+        segment = self._segment
+        consumed = self._position.consumed
         start = segment.rest + consumed - len(segment.returned)
         return Span(self._name, self.epoch, start, start + sum(self._next_lengths(steps)))
 
@@ -898,7 +910,8 @@ class ShardedSampler:
         self._unconfirmed = []
         self._is_back_at_start = self._skip_list is not None and position == Position(0, 0)
         self._begin_balance()
-        self._restored, self._was_epoch_read = self._position, False
+        self._restored = self._position
+        self._was_epoch_read = False
 
     def _use(self) -> SamplerUse:
         return SamplerUse(

@@ -18,18 +18,21 @@ log = logging.getLogger("hpc_dl")
 
 #: The first and the longest interval between exchanges of speeds, in steps. It doubles after each
 #: exchange, and is reset when the batch sizes change.
-FIRST, MOST = 4, 96
+FIRST = 4
+MOST = 96
 #: An exchange costs CPU time in proportion to the world size, so the shortest interval is ``FIRST``
 #: steps for every so many ranks.
 RANKS_PER_INTERVAL = 1024
 #: The longest interval in seconds, because speeds drift. The second value applies while all ranks
 #: are equally fast, when an exchange of a few milliseconds gains nothing.
-SECONDS, EQUAL_SECONDS = 0.25, 4.0
+SECONDS = 0.25
+EQUAL_SECONDS = 4.0
 #: The fraction of the step time that unequal batch sizes must save over equal ones.
 GAIN = 0.05
 #: The certain gain over the current sizes that justifies a change: if it is seen at two exchanges,
 #: or at one.
-SMALL_GAIN, LARGE_GAIN = 0.02, 0.2
+SMALL_GAIN = 0.02
+LARGE_GAIN = 0.2
 #: The gain required at a single exchange, once the ranks are known to be unequal.
 FURTHER_GAIN = 0.04
 #: An upper bound on a step's fixed cost, in mean batch sizes. It lets a much slower rank get fewer
@@ -97,7 +100,8 @@ class SharesBySpeed:
 
     def __init__(self, balance: Balance, division: Division):
         """Start with equal batch sizes. Every rank must create it before the same step."""
-        self._balance, self._division = balance, division
+        self._balance = balance
+        self._division = division
         self._shares = self._before = balance.equal(division.per_step, division.size)
         self._after = self._last_read = Position(-1, 0)
         """The last step with the former batch sizes, and the last step that the loader has read."""
@@ -234,7 +238,9 @@ class SharesBySpeed:
 
     def _choose(self, steps: MeasuredSteps) -> Shares:
         """Return the next batch sizes: equal ones, unless unequal ones save enough time."""
-        balance, samples, fixed = self._balance, self._division.per_step, self._fixed
+        balance = self._balance
+        samples = self._division.per_step
+        fixed = self._fixed
         best = balance.divide(samples, (steps.samples + fixed) / steps.seconds, fixed)
         equal = balance.equal(samples, self._division.size)
         # Without this, ranks stay with the shares that a short disturbance has given them.

@@ -126,7 +126,8 @@ class ChatEncoder:
             if not text.startswith(answered):
                 if spans:
                     yield self._tokenized(text, spans)
-                text, spans = answered, []
+                text = answered
+                spans = []
             spans.append((len(prompt), len(answered)))
         yield self._tokenized(text, spans)
 

@@ -271,7 +271,8 @@ class _Limited(io.RawIOBase):
     """The next bytes of a file."""
 
     def __init__(self, file: io.BufferedReader, size: int):
-        self._file, self._left = file, size
+        self._file = file
+        self._left = size
 
     def readable(self) -> bool:
         return True

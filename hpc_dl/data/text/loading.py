@@ -92,7 +92,9 @@ class ExampleSequences:
     ):
         """Pack the ``chosen`` examples, or else give each its own sequence."""
         self.classes, self.length, self.examples = tokenizer.size, length, len(chosen)
-        self._source, self._end, self._packs = examples, tokenizer.end, packs
+        self._source = examples
+        self._end = tokenizer.end
+        self._packs = packs
         self._order = chosen.copy()
         sizes = [] if packs else [1] * len(chosen)
         lengths = np.diff(examples.ends[:, 0], prepend=0)
@@ -187,7 +189,9 @@ class TextLoader:
             skip_broken: Skip rows that cannot be read, instead of raising `DataError`.
         """
         self._options = replace(options, tokenizer=tokenizer.name)
-        self._files, self._tokenizer, self._cache = files, tokenizer, cache
+        self._files = files
+        self._tokenizer = tokenizer
+        self._cache = cache
         self._skip_broken, self._broken = skip_broken, list[str]()
         self._formats = {} if options.legacy_tokens else {f: text_format(f, options) for f in files}
         self._tables: dict[Path, tuple[Table, Schema]] = {}
@@ -307,7 +311,10 @@ class TextLoader:
 
     def _encode(self, index: "array[int]", counts: Counts) -> Iterator[NDArray[np.uint32]]:
         """Yield the `Examples.values` of each example, and fill in the index and the counts."""
-        options, encoder, end, rows = self._options, None, 0, 0
+        options = self._options
+        encoder = None
+        end = 0
+        rows = 0
         for file in self._files:
             if self._formats[file] == "text" or self._table(file)[1].text is not None:
                 raise _mixed(file)

@@ -81,7 +81,9 @@ class IsolatedDocuments:
 
     def __init__(self, windows: Images, end: int):
         """Wrap windows of documents, each of which is followed by the token ``end``."""
-        self.classes, self._windows, self._end = windows.classes, windows, end
+        self.classes = windows.classes
+        self._windows = windows
+        self._end = end
 
     def __len__(self) -> int:
         """Return the number of windows."""

@@ -26,7 +26,8 @@ class PackedWindows:
         """Cut ``samples`` into windows of ``length`` tokens, and keep at most ``most`` of them."""
         details = data.manifest.details
         self.classes, self.length = int(details["tokenizer"]["size"]), length
-        self._data, self._first = data, samples.start
+        self._data = data
+        self._first = samples.start
         targets = details["length"] - 1
         self._starts = np.linspace(0, targets - length, -(-targets // length)).astype(np.int64)
         self._all = len(samples) * len(self._starts)

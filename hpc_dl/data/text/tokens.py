@@ -16,7 +16,8 @@ from hpc_dl.data.sampling.order import Purpose, random_bits
 from hpc_dl.errors import DataError, MissingComponentError
 
 Tokens = NDArray[Any]
-TOKENIZER_FILE, TOKENIZER_CONFIG = "tokenizer.json", "tokenizer_config.json"
+TOKENIZER_FILE = "tokenizer.json"
+TOKENIZER_CONFIG = "tokenizer_config.json"
 #: The last tenth of every million tokens is held out, so that the test set is representative.
 PIECE, TEST_PART = 1 << 20, 0.1
 #: The default maximum number of test tokens.
@@ -93,7 +94,9 @@ class TokenizerFile:
         self._tokenizer.no_truncation()
         self._tokenizer.no_padding()
         self.name = hashlib.sha256(content.encode()).hexdigest()[:16]
-        self.path, self.size, self.end = path, size, end
+        self.path = path
+        self.size = size
+        self.end = end
         self.start = self._find_start()
         """The tokens that the tokenizer puts before every text, such as Llama's BOS token."""
 
@@ -170,7 +173,9 @@ class ChunkedEncoder:
 
     def __init__(self, tokenizer: Tokenizer, before: str = ""):
         """Start a text. If only its remainder will follow, ``before`` precedes that."""
-        self._tokenizer, self._before, self._rest = tokenizer, before, ""
+        self._tokenizer = tokenizer
+        self._before = before
+        self._rest = ""
         self._dtype = np.min_scalar_type(tokenizer.size - 1)
 
     def encode(self, text: str, last: bool) -> Tokens:
@@ -253,8 +258,10 @@ class Windows:
             seed: Seed for shifting the window boundaries in each epoch. None keeps them fixed.
             most: Maximum number of windows, spread across the whole text.
         """
-        self.classes, self.length = classes, length
-        self._tokens, self._seed = tokens, seed
+        self.classes = classes
+        self.length = length
+        self._tokens = tokens
+        self._seed = seed
         places = np.array(segments, np.int64).reshape(-1, 2)
         self._begins, room = places[:, 0], places[:, 1] - places[:, 0] - 1  # one follows the last
         counts = np.maximum(room // length, 0)
@@ -302,7 +309,8 @@ def split_text(
         most_tested: Maximum number of test windows, spread across the test text. The default
             corresponds to about 250,000 tokens.
     """
-    train, test = [], []
+    train = []
+    test = []
     for begin in range(0, len(tokens), PIECE):
         end = min(begin + PIECE, len(tokens))
         middle = end - int((end - begin) * TEST_PART)

@@ -188,7 +188,8 @@ def call_before_first_batch(model: Any, act: Callable[[Any], None]) -> None:
 
     Call this from ``on_train_begin``.
     """
-    inner, acted = model.train_function, False
+    inner = model.train_function
+    acted = False
 
     def run(data: Any) -> Any:
         nonlocal inner, acted

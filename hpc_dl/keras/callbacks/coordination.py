@@ -170,7 +170,9 @@ class FitCoordinator(Callback):
             if stays_alone(comm) or (isinstance(comm, FaultTolerant) and not self._same_steps):
                 self._group = None
         self._wants_to_stop = self._ends_epoch = False
-        self._steps, self._last_check, self._next_check = 0, 0, 1
+        self._steps = 0
+        self._last_check = 0
+        self._next_check = 1
         self._checked_at = time.monotonic()
         if self._group is not None:
             self._generation = self._group.generation

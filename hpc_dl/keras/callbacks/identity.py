@@ -26,7 +26,9 @@ from hpc_dl.keras.backend import to_numpy
 
 #: The groups of settings. Scripts derive the last two from the world size, and the last from the
 #: number of epochs too.
-MODEL, OPTIMIZER, SCHEDULE = "model", "optimizer", "schedule"
+MODEL = "model"
+OPTIMIZER = "optimizer"
+SCHEDULE = "schedule"
 #: The file in which each fit after the first describes itself.
 _RECORD = "fit.json"
 #: Keras numbers names per process, and seeds may differ between ranks and starts.

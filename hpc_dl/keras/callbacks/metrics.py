@@ -197,7 +197,8 @@ class MetricAverageCallback(MetricStates, ReportLoss):
                 must then call. By default, it returns those of the calling rank, with a warning.
         """
         super().__init__()
-        self._in_evaluate, self._is_fitting = in_evaluate, False
+        self._in_evaluate = in_evaluate
+        self._is_fitting = False
 
     def set_model(self, model: keras.Model) -> None:
         """Attach the callback to a model, for one call of ``fit`` or ``evaluate``."""

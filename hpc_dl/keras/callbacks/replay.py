@@ -52,7 +52,9 @@ class DataPosition:
         self._before_hooks: dict[int, dict[str, Any]] = {}
         """For each call of a dataset's hook that has drawn random numbers, the earlier states."""
         self._hook_calls = 0
-        self._model, self._source, self._reads_streams = model, source, reads_streams
+        self._model = model
+        self._source = source
+        self._reads_streams = reads_streams
         self._digests: dict[int, str | None] = {}
         """The digests of the first batches of the first and the latest epoch, by epoch."""
         self._generators: dict[str, Any] = {}

@@ -210,7 +210,8 @@ class ResumableFit:
         if not is_keras2(model):
             model._initial_epoch = None
         if self._skipped is not None:
-            model.train_function, self._skipped = self._train, None
+            model.train_function = self._train
+            self._skipped = None
 
     def state(self) -> dict[str, Any]:
         """Return the position, the state of the callbacks, and what identifies the fit."""
@@ -247,7 +248,8 @@ class ResumableFit:
     # --- hooks ------------------------------------------------------------------------
 
     def _on_train_begin(self, callbacks: Hook, logs: Logs = None) -> None:
-        checkpoint, model = self._checkpoint, self._model
+        checkpoint = self._checkpoint
+        model = self._model
         self._prepare()
         initial_generators = generators().rank_state()
         # A rollback keeps what the callbacks have set up, so it does not need the variables.
@@ -374,7 +376,8 @@ class ResumableFit:
 
     def _prepare(self) -> None:
         """Track the model, and note the initial state of the callbacks."""
-        model, callbacks = self._model, self._callbacks.callbacks
+        model = self._model
+        callbacks = self._callbacks.callbacks
         if any(isinstance(x, keras_of(model).callbacks.BackupAndRestore) for x in callbacks):
             raise OptionError(
                 "both CheckpointCallback and BackupAndRestore would restore the model; remove "
@@ -432,7 +435,8 @@ class ResumableFit:
             OptionError: ``initial_epoch`` has changed.
             CheckpointError: The position is unknown, or belongs to another fit.
         """
-        now, steps = self._position, self._position.steps
+        now = self._position
+        steps = self._position.steps
         if "position" in self._saved:
             saved = FitPosition(**dict(self._saved["position"]), logs=self._saved.get("logs", {}))
         elif steps:  # It was saved with `CheckpointCallback(checkpointer, done)`.
@@ -473,13 +477,15 @@ class ResumableFit:
 
     def _skip_completed_batches(self) -> None:
         """Make ``fit`` read the next batches without training, until `_continue_epoch`."""
-        position, self._train = self._position, self._model.train_function
+        position = self._position
+        self._train = self._model.train_function
 
         def skip(*arguments: Any) -> Any:
             self._data.skip(position.epoch, self._skipped or 0, arguments[-1])
             return result_without_training(arguments, position.logs)
 
-        self._skipped, self._model.train_function = 0, skip
+        self._skipped = 0
+        self._model.train_function = skip
         self._data.resume_epoch(position.epoch)
 
     def _continue_epoch(self) -> None:
@@ -501,7 +507,8 @@ class ResumableFit:
         self._end_replay(is_training=True)
 
     def _load_metrics(self, values: list[Any]) -> None:
-        model, batch = self._model, self._data.last_batch
+        model = self._model
+        batch = self._data.last_batch
         if len(self._metric_variables()) < len(values) and batch is not None:
             # On TensorFlow, the first step creates the compiled metrics.
             with suppress(Exception), _preserved(model):  # A custom model may have no test step.
@@ -518,7 +525,8 @@ class ResumableFit:
         self._data.restore_generators(self._generators)
         is_exact = self._check_identity(is_training)
         is_resized = self._saved.get("size", _size()) != _size()
-        self._data.last_batch, self._saved = None, {}
+        self._data.last_batch = None
+        self._saved = {}
         if is_training:
             self._record(is_finished=False)
         if is_training and is_resized and self._share is not None:
@@ -599,7 +607,8 @@ class ResumableFit:
 
     def _changed_setting(self) -> str:
         """Describe a setting that differs from the saved one, if there is any."""
-        saved, groups = self._saved, [identity.MODEL]
+        saved = self._saved
+        groups = [identity.MODEL]
         if "settings" not in saved:  # It is from an earlier release, or from a `Checkpointer`.
             return ""
         # An earlier fit that has been extended may have left another learning rate.
@@ -687,7 +696,8 @@ def _use_savable_generators(model: Any) -> None:
         if source is None:
             continue
         if source._rng_type == source.RNG_LEGACY_STATEFUL:
-            source._rng_type, source._built = source.RNG_STATEFUL, False
+            source._rng_type = source.RNG_STATEFUL
+            source._built = False
             if model.train_function is not None:
                 model.make_train_function(force=True)
         source._maybe_init()

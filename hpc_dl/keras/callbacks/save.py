@@ -118,7 +118,8 @@ class CheckpointCallback(PreserveRandomState):
         """
         super().__init__()
         self._directory: str | os.PathLike[str] = ""
-        self._replay, self._options = replay_batches, options
+        self._replay = replay_batches
+        self._options = options
         self._fit: ResumableFit | None = None
         self._reporter: Any = Callback()
         self.resumes_fit = isinstance(checkpoint, str | os.PathLike)
@@ -135,7 +136,8 @@ class CheckpointCallback(PreserveRandomState):
         valid = list(inspect.signature(Checkpointer).parameters)[1:]
         for name in options.keys() - valid:
             raise OptionError.unknown("option", name, valid)
-        self._directory, self._state = checkpoint, None
+        self._directory = checkpoint
+        self._state = None
 
     def run_fit(
         self,
@@ -210,7 +212,9 @@ class _StepReporter(Callback):
 
     def __init__(self, checkpoint: Checkpointer, done: int):
         super().__init__()
-        self._checkpoint, self._done, self._before = checkpoint, done, done
+        self._checkpoint = checkpoint
+        self._done = done
+        self._before = done
         self._ends = self._continues = self._is_partial = False
         self._members: tuple[int, ...] = ()
         """In an elastic job, the ranks with which ``fit`` started."""
@@ -270,9 +274,12 @@ class _StepReporter(Callback):
         self._position = list(saved.get("batches", [0, 0, None]))
         rate = learning_rate_variable(self.model.optimizer) if saved else None
         self._rate = None if rate is None else np.array(to_numpy(rate))
-        self._saved, self._weights = {}, None
+        self._saved = {}
+        self._weights = None
         progress.running, progress.is_restored = weakref.ref(self), False
-        checkpoint.unfinished, self._continues, self._is_partial = "", False, False
+        checkpoint.unfinished = ""
+        self._continues = False
+        self._is_partial = False
         # Without a sampler, `fit` can repeat the same batches only from the start of an epoch.
         checkpoint.holds_saves = checkpoint.policy.rolls_back and not checkpoint.shares_samples
         checkpoint.monitor.watch_gradients()
@@ -293,7 +300,8 @@ class _StepReporter(Callback):
                 and length != steps
                 and (self._checkpoint.shares_samples or steps + done == length)
             ):
-                self._first_batch, self._is_partial = done, True
+                self._first_batch = done
+                self._is_partial = True
             elif length == steps and not self._checkpoint.shares_samples:
                 self._done -= done  # The epoch is repeated, and must not be counted twice.
             if self._rate is not None:  # `LearningRateScheduler` has seen this epoch begin before.
@@ -397,7 +405,8 @@ class BestModelCheckpoint(MetricStates, keras.callbacks.ModelCheckpoint):
             mode=mode,
             save_freq="epoch",
         )
-        self.filepath, self._mode = path, mode
+        self.filepath = path
+        self._mode = mode
 
     def on_epoch_end(self, epoch: int, logs: dict[str, Any] | None = None) -> None:
         """Average the metric over the ranks, and save on rank 0 if it is the best so far."""

@@ -57,16 +57,20 @@ class LearningRateScheduleCallback(ModelCallback):
             raise OptionError(
                 "initial_lr is required: it is the learning rate that the multiplier scales"
             )
-        self.initial_lr, self.staircase = initial_lr, staircase
-        self.start_epoch, self.end_epoch = start_epoch, end_epoch
-        self.momentum_correction, self.steps_per_epoch = momentum_correction, steps_per_epoch
+        self.initial_lr = initial_lr
+        self.staircase = staircase
+        self.start_epoch = start_epoch
+        self.end_epoch = end_epoch
+        self.momentum_correction = momentum_correction
+        self.steps_per_epoch = steps_per_epoch
         self.multiplier: Callable[[float], float]
         if callable(multiplier):
             self.multiplier = multiplier
         else:
             base = float(multiplier)
             self.multiplier = lambda epoch: base ** (epoch - start_epoch)
-        self._epoch, self._counts_steps = 0, False
+        self._epoch = 0
+        self._counts_steps = False
         self.first_batch = 0
         """The batches of this epoch that an earlier ``fit`` has run; see ``CheckpointCallback``."""
 

@@ -65,7 +65,8 @@ class GlobalStep:
     """A model's ``train_function``, with the checks of what XLA only assumes about the ranks."""
 
     def __init__(self, model: Any):
-        self._model, self._calls = model, 0
+        self._model = model
+        self._calls = 0
         self.function: Any = None
         """Keras' own training function, which takes global arrays."""
         self.shares_seeds = False

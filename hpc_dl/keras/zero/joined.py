@@ -54,7 +54,10 @@ class JoinedRank:
             is_local: Returns whether each rank trains a variable independently.
             take: Takes a step without announcing it.
         """
-        self._optimizer, self._group, self._is_local, self._take = optimizer, group, is_local, take
+        self._optimizer = optimizer
+        self._group = group
+        self._is_local = is_local
+        self._take = take
         self._label, self._step = label, JoinedStep(self._hear)
         self._name = ""
         """The name of the announcements, chosen in the first step and after each admission."""
@@ -84,7 +87,8 @@ class JoinedRank:
         backend.call_on_host(partial(self._tell, step), rates, after=first)
 
     def _tell(self, step: _Announcement, *rates: Any) -> list[Array]:
-        group, generation = self._group, self._group.generation
+        group = self._group
+        generation = self._group.generation
         if not self._name or generation != self._generation:
             self._name, self._generation = group.name(f"{self._label}.step", None), generation
             group.register(self._name, self._step)

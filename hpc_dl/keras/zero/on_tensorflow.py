@@ -107,7 +107,8 @@ class HostWeights:
 
     def __init__(self, group: Group, label: str):
         """Start without buffers. ``label`` is the name of the optimizer."""
-        self._group, self._label = group, label
+        self._group = group
+        self._label = label
         self._shards: GatheredBuffers | None = None
         self._buffers: list[_WeightBuffer] = []
         self._buffer_of: dict[int, _WeightBuffer] = {}

@@ -19,7 +19,8 @@ class TorchWeights:
 
     def __init__(self, group: Group, label: str):
         """Start without buffers. ``label`` is the name of the optimizer."""
-        self._group, self._label = group, label
+        self._group = group
+        self._label = label
         self._weights = Weights(group, label)
         self._names: dict[torch.Tensor, str] = {}
         self._ranks: int | None = None

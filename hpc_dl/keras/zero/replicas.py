@@ -178,7 +178,8 @@ class _Copy(ShardedUpdates):
             part: The index of the replicated partition.
             variables: All trainable variables.
         """
-        self._owner, self._part = owner, part
+        self._owner = owner
+        self._part = part
         original = owner._optimizer
         optimizer = type(original).from_config(original.get_config())
         excluded = {k: v for k, v in vars(original).items() if k.startswith("_exclude_from")}
@@ -211,7 +212,8 @@ class _OnlyCut:
     """``ShardedWeights`` for a replica: creates shards, and leaves the all-gather to the owner."""
 
     def __init__(self, weights: Any):
-        self.cut, self.in_background = weights.cut, False
+        self.cut = weights.cut
+        self.in_background = False
 
     def _do_nothing(self, *arguments: Any, **options: Any) -> None:
         pass

@@ -89,7 +89,9 @@ class Slots:
     """The slots of one sharded optimizer, and the shards that they belong to."""
 
     def __init__(self, optimizer: Any, group: Group, label: str):
-        self._optimizer, self._group, self._label = optimizer, group, label
+        self._optimizer = optimizer
+        self._group = group
+        self._label = label
         self._owners: dict[int, VariableShard] = {}
         self._variables: list[Any] = []
         """The variables of the optimizer, once it is built."""
@@ -212,7 +214,8 @@ class WholeState:
 
     def __init__(self, optimizer: Any, slots: Slots):
         """Wrap the optimizer that Keras saves, which may be a ``LossScaleOptimizer``."""
-        self._optimizer, self._slots = optimizer, slots
+        self._optimizer = optimizer
+        self._slots = slots
 
     def save_own_variables(self, store: Any) -> None:
         """Write the full state in Keras's format."""

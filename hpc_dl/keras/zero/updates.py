@@ -61,10 +61,13 @@ class ShardedUpdates:
             shard: With ``"gradients"``, this rank never receives full gradients.
         """
         self.shard = shard
-        self._optimizer, self._process_set = optimizer, options.process_set
+        self._optimizer = optimizer
+        self._process_set = options.process_set
         self._group: Group = options.process_set.group()
         self._compares = options.guard
-        self._elementwise, self._is_local, self._label = elementwise, is_local, label
+        self._elementwise = elementwise
+        self._is_local = is_local
+        self._label = label
         self._weights: ShardedWeights = make_sharded_weights(self._group, label)
         self._divide: Callable[[int], list[tuple[RowShard, ...]]] = lambda ranks: []
         """Returns the shards of each variable for a world size."""
@@ -86,7 +89,8 @@ class ShardedUpdates:
     def attach(self) -> None:
         """Replace the optimizer's methods."""
         optimizer = self._optimizer
-        optimizer.build, optimizer.apply = self.build, self.apply
+        optimizer.build = self.build
+        optimizer.apply = self.apply
         optimizer.finalize_variable_values = self.finalize_variable_values
         state = WholeState(optimizer, self.slots)  # Keras also saves an inner optimizer.
         optimizer.save_own_variables = state.save_own_variables
@@ -183,7 +187,8 @@ class ShardedUpdates:
         Returns:
             A function that returns the shards of a variable, or None if full gradients are needed.
         """
-        own, comm = self._optimizer, self._group.comm
+        own = self._optimizer
+        comm = self._group.comm
         # Clipping matches a single rank bitwise only with full gradients, and these two
         # communicators may all-reduce on GPUs.
         prefers_whole = own.global_clipnorm or comm.name in ("horovod", "torch")

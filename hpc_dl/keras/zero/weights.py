@@ -167,7 +167,8 @@ def gather_during_forward(model: Any, variables: Sequence[Any], weights: Sharded
     weights.wait()
     weights.in_background = True
     for variable in variables:
-        variable._weights, variable.__class__ = weights, AwaitedVariable
+        variable._weights = weights
+        variable.__class__ = AwaitedVariable
     model.export = _after(weights.wait, model.export)
     model.fit = _before(weights.wait, model.fit)
     if backend.NAME == "torch":

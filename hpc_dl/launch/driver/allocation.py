@@ -190,7 +190,8 @@ class Allocation:
         if is_chosen or not shutil.which(shell, path=environment.get("PATH")):
             return []
         # The schedulers know the nodes only by the names that they have listed.
-        parameters, options = {"orte_keep_fqdn_hostnames": "1"}, []
+        parameters = {"orte_keep_fqdn_hostnames": "1"}
+        options = []
         if self.scheduler == "PBS":
             if re.search(r"[\s:]", sys.executable):  # Open MPI would split the path there.
                 return []

@@ -207,7 +207,8 @@ class RankConnections:
         except BlockingIOError:
             return False
         except ConnectionResetError:
-            data, pipes = b"", []
+            data = b""
+            pipes = []
         connection.pipes += pipes
         if not data:
             self._close_connection(link)

@@ -17,14 +17,16 @@ from hpc_dl.core.framework_variables import MAX_HOSTS, expand_hosts, host_patter
 from hpc_dl.errors import OptionError
 
 #: The limits of a host file and of one line. They leave room for a line per core of any cluster.
-_LARGEST_FILE, _LONGEST_LINE = 250_000_000, 4_000_000
+_LARGEST_FILE = 250_000_000
+_LONGEST_LINE = 4_000_000
 _FORMATS = "write HOST, HOST:SLOTS or HOST slots=SLOTS, as in node1:4 or node[01-04] slots=4"
 _RANGES = re.compile(r"\[([0-9]+(?:-[0-9]+)?(?:,[0-9]+(?:-[0-9]+)?)*)\]")
 #: A leading dash would make the name an option of ssh.
 _NAME = re.compile(r"(?:\w[\w.-]*@)?\w[\w.-]*", re.ASCII)
 _NUMBER = re.compile(r"[0-9]{1,9}")
 #: Open MPI's keywords for the number of slots, and for their upper limit.
-_SLOTS, _MAX_SLOTS = ("slots", "cpu", "count"), ("max_slots", "slots_max")
+_SLOTS = ("slots", "cpu", "count")
+_MAX_SLOTS = ("max_slots", "slots_max")
 _FILE_NAME = re.compile(r"(.*[_.-])?(hosts|nodes|(host|machine|node)_?file)|.*\.txt")
 
 

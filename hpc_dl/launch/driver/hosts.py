@@ -205,7 +205,8 @@ def run_on_hosts(job: Job, screen: Screen, dialect: Dialect | None = None) -> Jo
 
 def _complete_reports(output: "_TaggedOutput", code: int, size: int) -> dict[int, ExitReport]:
     """Add what a scheduler's launcher knows about ranks that exited without a report."""
-    reports, pattern = output.exit_reports, output.dialect.failure
+    reports = output.exit_reports
+    pattern = output.dialect.failure
     if pattern is None:
         return reports
     if code == 0:  # Unlike mpirun's, this exit code is reliable.
@@ -347,7 +348,8 @@ class _TaggedOutput:
         self.mpirun_output = b""
         self.first_failure: re.Match[str] | None = None
         self.has_failed_rank = False
-        self._screen, self.dialect = screen, dialect
+        self._screen = screen
+        self.dialect = dialect
         #: For a rank and stream, the start of a line that has not arrived completely.
         self._partial: dict[tuple[int, bool], bytes] = {}
         #: The ranks whose last line on stderr is blank and has not been shown. A rank writes a line

@@ -393,7 +393,8 @@ class _JobRun:
 
     def _advance_timer(self, mpirun: "subprocess.Popen[bytes]", now: float) -> None:
         """Tell the timer of failures, and send the signals that are due."""
-        timer, connections = self._timer, self._connections
+        timer = self._timer
+        connections = self._connections
         if self._job.has_keepers:
             timer.observe_exits(now, connections.exit_reports, connections.statuses)
         for step in timer.due_steps(now):

@@ -54,7 +54,8 @@ class HangEvictor:
         report: Callable[[str], object],
         is_paused: Callable[[], bool] | None = None,
     ) -> None:
-        self._roster, self._report = roster, report
+        self._roster = roster
+        self._report = report
         self.evicted: deque[Hang] = deque()
         """The evictions that have not been passed to `record` yet."""
         options = {"hosts": roster.hosts, "secret": roster.secret, "is_paused": is_paused}

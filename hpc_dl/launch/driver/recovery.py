@@ -46,7 +46,8 @@ _POLL_INTERVAL = 1.0
 _TIMEOUTS = {HANG_TIMEOUT: "--hang-timeout", STEP_TIMEOUT: "--step-timeout"}
 _KILLED = 128 + signal.SIGKILL
 #: The exit code of ssh if it cannot connect, and the number of hosts to check at once.
-_SSH_FAILED, _PARALLEL_CHECKS = 255, 64
+_SSH_FAILED = 255
+_PARALLEL_CHECKS = 64
 
 
 class LaunchAttempt:
@@ -61,7 +62,8 @@ class LaunchAttempt:
         self._environ, self._began = environ, time.time()
         self._evidence = Evidence(run_directory(environ))
         self._kills = oom_kills() if is_local else None
-        self._is_hung, self._next_poll = False, 0.0
+        self._is_hung = False
+        self._next_poll = 0.0
         self.timeouts = [
             option for name, option in _TIMEOUTS.items() if environ.get(name, "") not in ("", "0")
         ]

@@ -470,7 +470,8 @@ def launch_with_restarts(
             return result
         cause = "stop" if result.interrupted else ERROR
         failure = result.failure or Failure(cause, result.message.partition("\n")[0])
-        limit, is_final = restarts, result.is_final
+        limit = restarts
+        is_final = result.is_final
         faulty: dict[str, str] = {}
         may_recover = failure.cause in (HANG, DEVICE_ERROR) and not is_final
         saved = None

@@ -42,7 +42,8 @@ _CLEAR_LINE = b"\r\x1b[2K"
 _SHOW_CURSOR = b"\x1b[?25h"
 _COLOURS = (36, 33, 32, 35, 34, 96, 93, 92, 95, 94)
 #: The number of lines that `Screen.recent` keeps, and the bytes of each.
-_RECENT_LINES, _RECENT_BYTES = 4096, 1024
+_RECENT_LINES = 4096
+_RECENT_BYTES = 1024
 
 
 class Screen:

@@ -45,17 +45,20 @@ _START_TIMEOUT = 30.0
 #: Seconds for ranks on removed hosts to finish their step and leave.
 _RETIRE_TIMEOUT = 60.0
 #: Seconds below the minimum size until a warning, and seconds to save after the elastic timeout.
-_LACK_TIMEOUT, _SAVE_TIMEOUT = 1.0, 60.0
+_LACK_TIMEOUT = 1.0
+_SAVE_TIMEOUT = 60.0
 #: Seconds for processes to exit on their own after the job has ended.
 _END_TIMEOUT = 10.0
 #: Seconds to keep reading a rank's output after it exits, if its children hold the pipe open.
 _OUTPUT_TIMEOUT = 0.5
 #: Stop starting ranks after this many new ones in a row have failed. A rank that survives for this
 #: many seconds after its admission does not count as such a failure.
-_MAX_FAILURES, _STAY_SECONDS = 3, 30.0
+_MAX_FAILURES = 3
+_STAY_SECONDS = 30.0
 #: Stop starting ranks after this many hangs, each within this many steps of the previous one. The
 #: script is then at fault, and every replacement would cost another timeout.
-_MAX_HANGS, _HANG_STEPS = 3, 100
+_MAX_HANGS = 3
+_HANG_STEPS = 100
 
 
 @dataclass(frozen=True)
@@ -87,7 +90,8 @@ class ElasticSupervisor:
         discovery: HostSource | None = None,
         evicts_hung: bool = False,
     ):
-        self._plan, self._starter = plan, starter
+        self._plan = plan
+        self._starter = starter
         self._slots = SlotPool()
         self._slots.set_hosts(hosts)
         self._discovery = discovery
@@ -198,7 +202,8 @@ class ElasticSupervisor:
             size = max(least, min(most or sys.maxsize, size))
         recent = {n: at for n, at in self._admitted_at.items() if now < at + _STAY_SECONDS}
         if len(recent) < len(self._admitted_at):
-            self._admitted_at, self._failures = recent, 0
+            self._admitted_at = recent
+            self._failures = 0
         view, wanted = self._roster.view, size + self._plan.spares
         # Retiring ranks may leave only after their replacements have been admitted.
         staying = self._retired.keys() & set(view.workers) - set(view.retiring)
@@ -337,7 +342,8 @@ class ElasticSupervisor:
 
     def _check_end(self, now: float) -> None:
         """End the job when a rank has finished the script, or when all ranks are lost."""
-        roster, workers = self._roster, self._roster.view.workers
+        roster = self._roster
+        workers = self._roster.view.workers
         # If a rank has aborted the job, its exit code is still to come.
         is_ending = roster.end_reason and self._running.keys() & (roster.admitted - roster.finished)
         if self._code is not None or is_ending:
@@ -355,7 +361,8 @@ class ElasticSupervisor:
         # A script may run for a long time before it connects.
         starts = not self._has_begun and has_slots and not self._log.exits
         if count >= least or starts:
-            self._lacks_since, self._warned_of_lack = None, False
+            self._lacks_since = None
+            self._warned_of_lack = False
             return
         if self._lacks_since is None:
             self._lacks_since = now
@@ -387,7 +394,8 @@ class ElasticSupervisor:
         self._code, self._killed_at = code, float("inf")
         self._log.close()
         if code == os.EX_TEMPFAIL:
-            least, timeout = self._plan.limits.least, self._plan.timeout
+            least = self._plan.limits.least
+            timeout = self._plan.timeout
             _write(f"there were fewer than {plural(least, 'rank')} for {timeout:g} s".encode())
         elif reason:
             self._roster.end(reason)
@@ -438,7 +446,8 @@ class SizeLog:
     """
 
     def __init__(self, roster: Roster, report: Callable[[str], object]):
-        self._roster, self._report = roster, report
+        self._roster = roster
+        self._report = report
         self.hosts: dict[int, str] = {}
         """The host of each rank by member number, or "" for this machine."""
         self.exits: dict[int, str] = {}
@@ -489,7 +498,8 @@ class SizeLog:
         self._write()
 
     def _report_change(self) -> list[int]:
-        workers, before = self._latest, self._workers
+        workers = self._latest
+        before = self._workers
         self._workers, self._changed_at = workers, float("inf")
         stayed = set(workers) & set(before)
         admitted = [number for number in workers if number not in stayed]

@@ -10,7 +10,8 @@ from hpc_dl.errors import OptionError
 from hpc_dl.launch.driver.hostfile import read_hosts
 
 #: Seconds between runs of the script, and the time limit of each run.
-INTERVAL, TIMEOUT = 3.0, 30.0
+INTERVAL = 3.0
+TIMEOUT = 30.0
 
 
 class HostSource(Protocol):
@@ -31,7 +32,8 @@ class HostDiscovery:
     def __init__(self, script: str, report: Callable[[str], object]):
         self.hosts: Mapping[str, int] | None = None
         """The number of slots on each host, or None before the first answer."""
-        self._script, self._report = script, report
+        self._script = script
+        self._report = report
         self._problem = ""
         self._closing = threading.Event()
         threading.Thread(target=self._run, name="hpc_dl.discovery", daemon=True).start()

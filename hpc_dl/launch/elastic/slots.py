@@ -11,7 +11,8 @@ from hpc_dl.errors import OptionError
 from hpc_dl.launch.driver.hostfile import read_hosts as read_hosts
 
 #: Seconds before a slot is reused after its first failure, doubling up to the second value.
-FIRST_PAUSE, LONGEST_PAUSE = 1.0, 300.0
+FIRST_PAUSE = 1.0
+LONGEST_PAUSE = 300.0
 #: A slot's backoff is reset once a rank has run in it for this multiple of the last pause.
 _RECOVERY_FACTOR = 10.0
 

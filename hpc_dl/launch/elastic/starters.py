@@ -300,7 +300,8 @@ class SlurmStarter:
     everywhere = True
 
     def __init__(self, cores: tuple[int, int], options: Sequence[str]):
-        self._cores, self._options = cores, options
+        self._cores = cores
+        self._options = options
 
     def start(self, job: JobProcesses, roster: Roster) -> list[StartedProcess]:
         """See `Starter`."""

@@ -25,7 +25,8 @@ _CONNECTOR = "trainer.connectors.checkpoint_connector"
 _CHECKPOINTS = f"{_CONNECTOR}._CheckpointConnector"
 _SIGNALS = "trainer.connectors.signal_connector._SignalConnector"
 #: How often and how long a validating rank waits for the others after a stop request.
-_PAUSES, _PAUSE_SECONDS = 3, 10.0
+_PAUSES = 3
+_PAUSE_SECONDS = 10.0
 
 
 def save_lightning_on_request() -> None:
@@ -95,7 +96,9 @@ def _keep_runs_apart(kind: Any) -> None:
     """Mark each checkpoint with its run, and keep Lightning from finding those of other runs."""
     from hpc_dl.launch.rank import lightning_checkpoints as checkpoints
 
-    dump, resume, find = kind.dump_checkpoint, kind.resume_start, kind._hpc_resume_path.fget
+    dump = kind.dump_checkpoint
+    resume = kind.resume_start
+    find = kind._hpc_resume_path.fget
 
     @functools.wraps(dump)
     def dump_checkpoint(connector: Any, *args: Any, **kwargs: Any) -> Any:
@@ -116,7 +119,8 @@ def _keep_runs_apart(kind: Any) -> None:
         path = checkpoints.newest(folder)
         return path and str(path)
 
-    kind.dump_checkpoint, kind.resume_start = dump_checkpoint, resume_start
+    kind.dump_checkpoint = dump_checkpoint
+    kind.resume_start = resume_start
     kind._hpc_resume_path = property(hpc_resume_path)
 
 
@@ -128,7 +132,8 @@ def _local_root(trainer: Any) -> Path | None:
 
 
 def _handle_signal(kind: Any) -> None:
-    register, teardown = kind.register_signal_handlers, kind.teardown
+    register = kind.register_signal_handlers
+    teardown = kind.teardown
 
     # Our CheckpointCallback replaces this method on its trainer, and so turns the handler off.
     @functools.wraps(register)
@@ -173,8 +178,10 @@ class _RequeueSave:
         self._trainer = trainer
         self.is_requested = self._is_counted = False
         self._pauses = 0
-        loop, strategy = trainer.fit_loop.epoch_loop, trainer.strategy
-        advance_end, validate = loop.on_advance_end, strategy.validation_step
+        loop = trainer.fit_loop.epoch_loop
+        strategy = trainer.strategy
+        advance_end = loop.on_advance_end
+        validate = strategy.validation_step
 
         def on_advance_end(*arguments: Any, **options: Any) -> None:
             advance_end(*arguments, **options)
@@ -189,7 +196,8 @@ class _RequeueSave:
                 self._save_and_exit()
             return output
 
-        loop.on_advance_end, strategy.validation_step = on_advance_end, validation_step
+        loop.on_advance_end = on_advance_end
+        strategy.validation_step = validation_step
 
     def __call__(self, number: int, _frame: FrameType | None) -> None:
         stop_requests.intercepted.add(number)  # If `fit` ends first, the script has not stopped.

@@ -107,7 +107,8 @@ class ResumeGuard:
     """
 
     def __init__(self, run: Path, is_submitted: bool, is_strict: bool) -> None:
-        self._run, self._is_submitted = run, is_submitted
+        self._run = run
+        self._is_submitted = is_submitted
         self._written: set[str] = set()
         self._recorded: set[str] = set()
         self._has_warned = False

@@ -228,7 +228,8 @@ def explain_failure(
     if is_indirect:
         if oom_kill:
             return Failure(OUT_OF_MEMORY, oom_kill)
-        node, rank = "", None
+        node = ""
+        rank = None
         lines = _ABORT.findall(log) or lines
     found = [line for line in lines if _DEVICE_ERROR.search(line) or _TIMEOUT.search(line)]
     if not found or _SCRIPT_ERROR.search("\n".join(lines)) or _ASSERTION.search(log):
@@ -460,7 +461,9 @@ def classify(facts: Facts) -> Ending:
 
 def _classify_unfinished(facts: Facts) -> Ending:
     word, _, reason = facts.outcome.partition(" ")
-    crash, failure, code = facts.crash, facts.failure, facts.exit_code
+    crash = facts.crash
+    failure = facts.failure
+    code = facts.exit_code
 
     def stopped(message: str) -> Ending:
         return Ending(STOPPED, os.EX_TEMPFAIL, message, facts.request or SIGNAL)

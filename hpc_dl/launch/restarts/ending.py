@@ -9,12 +9,20 @@ from hpc_dl.core.run_files import ENDING, NODES, OUTCOME, record_or_summary, sum
 from hpc_dl.launch.restarts.files import read_lines, read_text
 
 #: The states of an `Ending`.
-FINISHED, STOPPED, FAILED = "finished", "stopped", "failed"
+FINISHED = "finished"
+STOPPED = "stopped"
+FAILED = "failed"
 #: Why a start was stopped. `SIGNAL` is any request that is not known to be one of the others.
-TIME_LIMIT, PREEMPTION, CANCEL, SIGNAL = "time limit", "preemption", "cancel", "signal"
+TIME_LIMIT = "time limit"
+PREEMPTION = "preemption"
+CANCEL = "cancel"
+SIGNAL = "signal"
 #: Why a start has failed.
-HANG, DEVICE_ERROR, OUT_OF_MEMORY = "hang", "device error", "out of memory"
-ERROR, NODE_FAILURE = "error", "node failure"
+HANG = "hang"
+DEVICE_ERROR = "device error"
+OUT_OF_MEMORY = "out of memory"
+ERROR = "error"
+NODE_FAILURE = "node failure"
 LAUNCH_FAILURE = "launch failure"
 #: The causes after which the nodes are checked, and the job restarts in its allocation.
 RECOVERABLE = (HANG, DEVICE_ERROR, LAUNCH_FAILURE)

@@ -18,14 +18,17 @@ from hpc_dl.launch.restarts.ending import (
 )
 
 #: The actions of `decide`: end the job, requeue it, or rerun its script in the same allocation.
-END, REQUEUE, RESTART = "end", "requeue", "restart"
+END = "end"
+REQUEUE = "requeue"
+RESTART = "restart"
 #: No longer an action; earlier releases have this name.
 CHECK_NODES = "check nodes"
 #: A job that starts this many times in a row without saving makes no progress, and is ended.
 MAX_UNSAVED_STARTS = 5
 #: After a hang or a device error for which no node is at fault, the script may be. The job then
 #: ends after this many starts in a row without saving, or this many restarts in all.
-MAX_UNSAVED_FAILURES, MAX_RECOVERIES = 2, 10
+MAX_UNSAVED_FAILURES = 2
+MAX_RECOVERIES = 10
 
 
 class Restarts(NamedTuple):

@@ -29,7 +29,8 @@ class Agent:
     """Runs one rank at a time, and reports its exit code to the launcher."""
 
     def __init__(self, link: socket.socket, command: Sequence[str]):
-        self._link, self._command = link, command
+        self._link = link
+        self._command = command
         self._rank: subprocess.Popen[bytes] | None = None
 
     def run(self) -> None:

@@ -50,7 +50,8 @@ def save_before_cancel(
         jobs.cancel(asked, "--state=RUNNING", "--batch", "--signal=USR1")
     limit, deadline = jobs.duration(seconds), time.monotonic() + seconds
     say(f"waiting up to {limit} for job {jobs.ids(found)} to save; Ctrl-C cancels at once")
-    latest, has_warned = found, False
+    latest = found
+    has_warned = False
     while time.monotonic() < deadline:
         time.sleep(POLL_INTERVAL)
         # One query covers all tasks of an array.

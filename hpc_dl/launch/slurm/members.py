@@ -58,7 +58,9 @@ class SlurmNodes:
         """The number of slots on each node, or None before the first answer."""
         self.job_of: Mapping[str, str] = {}
         """The job to whose allocation each node belongs or belonged."""
-        self._ranks, self._run, self._report = ranks, run, report
+        self._ranks = ranks
+        self._run = run
+        self._report = report
         self._own_job = os.environ["SLURM_JOB_ID"]
         self._closing, self._problem = threading.Event(), ""
         self.ask()
@@ -128,7 +130,8 @@ class _Agent(Channel):
     def __init__(
         self, link: socket.socket, selector: selectors.BaseSelector, step: _Step, slot: int
     ):
-        self.step, self.slot = step, (step.host, slot)
+        self.step = step
+        self.slot = (step.host, slot)
         super().__init__(link, selector)
 
 
@@ -136,7 +139,9 @@ class _RemoteRank:
     """A rank that an agent runs, as a `Process`."""
 
     def __init__(self, step: _Step, variables: Mapping[str, str], lock: threading.Lock):
-        self.step, self.variables, self._lock = step, variables, lock
+        self.step = step
+        self.variables = variables
+        self._lock = lock
         self.pid = step.process.pid
         self.agent: _Agent | None = None
         self.code: int | None = None
@@ -187,7 +192,9 @@ class StepStarter:
         options: Sequence[str],
         report: Callable[[str], object] = lambda warning: None,
     ):
-        self._nodes, self._cores, self._options = nodes, cores, options
+        self._nodes = nodes
+        self._cores = cores
+        self._options = options
         try:
             self._options = request_job_vni(options, call("scontrol", "show", "config"), report)
         except (HpcDlError, OSError) as error:

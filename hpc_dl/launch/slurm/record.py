@@ -23,7 +23,9 @@ from hpc_dl.core.run_identity import SUBMIT as SUBMIT
 from hpc_dl.errors import DataError, OptionError
 from hpc_dl.launch.restarts.ending import Ending, read_ending
 
-SCRIPT, LOG, ENVIRONMENT = "job.sbatch", "job.log", "environment.txt"
+SCRIPT = "job.sbatch"
+LOG = "job.log"
+ENVIRONMENT = "environment.txt"
 #: The template in the record of ``hpc-dl supervise``, whose batch script is the user's.
 OWN_SCRIPT = "own script"
 #: A link to the stderr of such a job, if it has a separate file.

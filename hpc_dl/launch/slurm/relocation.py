@@ -61,7 +61,8 @@ class Move:
 
     def __init__(self, former: Path, run: Path, folder: str, warn: Callable[[str], object]) -> None:
         self._former, self._run = os.path.realpath(former), Path(os.path.abspath(run))
-        self._folder, self._warn = folder, warn
+        self._folder = folder
+        self._warn = warn
 
     def record(self, saved: Record) -> Record:
         """Return a submission with its command, settings and working directory redirected."""

@@ -98,7 +98,8 @@ class Staging:
             supervisor.write(text)
 
     def _stage(self) -> None:
-        nodes, options = self._nodes, self._options
+        nodes = self._nodes
+        options = self._options
         coordinator = Coordinator(nodes, self._folder, self._copies, self._say)
         names = [name for group in self._groups for name in group]
         try:
@@ -185,7 +186,10 @@ class CleanupJobs:
     def __init__(
         self, folder: Path, run: Path, options: Sequence[str], say: Callable[[str], object]
     ) -> None:
-        self._folder, self._run, self._options, self._say = folder, run, options, say
+        self._folder = folder
+        self._run = run
+        self._options = options
+        self._say = say
         self._job = os.environ["SLURM_JOB_ID"]
         self._path = folder / f"cleanup-{self._job}.json"
         #: For each cleanup job, the directory on each of its nodes.

@@ -124,7 +124,8 @@ class Supervisor:
     """Runs the job script, and carries out the result of `decide`."""
 
     def __init__(self, options: argparse.Namespace, environ: MutableMapping[str, str]) -> None:
-        self.options, self.environ = options, environ
+        self.options = options
+        self.environ = environ
         self.id = self.job = environ["SLURM_JOB_ID"]
         if environ.get("SLURM_ARRAY_JOB_ID"):
             # One task of an array has the ID of the whole array.
@@ -452,7 +453,8 @@ class Supervisor:
 
     def judge(self, exit_code: Optional[int]) -> Decision:
         """Decide what to do with the job, now that its script has ended."""
-        run, options = self.options.run, self.options
+        run = self.options.run
+        options = self.options
         # An NFS client caches the absence of a file until it opens the directory again.
         for folder in (run, self.path(""), os.path.join(run, "health")):
             with suppress(OSError):

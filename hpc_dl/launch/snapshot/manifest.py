@@ -18,9 +18,12 @@ if TYPE_CHECKING:
     Record = Tuple[str, str, str]
 
 #: In a snapshot: the copies, their description, and the changes that the latest start has found.
-FILES, MANIFEST, CHANGES = "files", "manifest", "changes"
+FILES = "files"
+MANIFEST = "manifest"
+CHANGES = "changes"
 #: In a snapshot: a marker for each file that the job writes, and the warnings of its starts.
-CLAIMS, NOTES = "claims", "notes"
+CLAIMS = "claims"
+NOTES = "notes"
 #: In a snapshot: for each file that a command names, a tally of the Python processes that got it.
 TALLIES = "tallies"
 

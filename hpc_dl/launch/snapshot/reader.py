@@ -324,7 +324,8 @@ class _Wrapper:
     def __init__(self, module: "Any", name: str, call: "Any", snapshot: Snapshot) -> None:
         self.__wrapped__, self._call, self.snapshot = getattr(module, name), call, snapshot
         self.__name__ = self.__qualname__ = name
-        self.__doc__, self.__module__ = self.__wrapped__.__doc__, module.__name__
+        self.__doc__ = self.__wrapped__.__doc__
+        self.__module__ = module.__name__
 
     def __call__(self, *args: object, **kwargs: object) -> "Any":
         return self._call(self.snapshot, self.__wrapped__, *args, **kwargs)
@@ -464,7 +465,8 @@ class _Finder(machinery.FileFinder):
 def install(snapshot: Snapshot) -> None:
     """Make ``open`` and the import system of this process read from a snapshot."""
     loader: Any = machinery.SourceFileLoader
-    get_data, get_cached_code = loader.get_data, loader.get_code
+    get_data = loader.get_data
+    get_cached_code = loader.get_code
 
     def get_code(self: machinery.SourceFileLoader, fullname: str) -> object:
         if snapshot.find_changed(self.path) is None:

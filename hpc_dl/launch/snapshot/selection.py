@@ -18,7 +18,8 @@ from hpc_dl.launch.slurm import record
 #: The limits of a snapshot, and of the search for its files.
 MAX_FILES, MAX_BYTES, MAX_DIRECTORIES = 5000, 64 << 20, 5000
 #: The most entries beside its files, which each start lists, and the most other files to watch.
-MAX_ENTRIES, MAX_WATCHED = 50_000, 5000
+MAX_ENTRIES = 50_000
+MAX_WATCHED = 5000
 #: A larger configuration file is data.
 MAX_CONFIGURATION_BYTES = 256 << 10
 #: A directory with this many entries and no source file among them holds data.
@@ -93,7 +94,8 @@ def select(command: Sequence[str], with_configuration: bool) -> SelectedFiles:
             if not number:  # An old script might not work with new modules.
                 return SelectedFiles(warnings=chosen.warnings)
         else:
-            done, chosen = visited, found
+            done = visited
+            chosen = found
             chosen.roots.append(root)
     for word in command[1:]:
         _add_argument(word.rpartition("=")[2], chosen, with_configuration)

@@ -22,7 +22,8 @@ from hpc_dl.launch.staging.disk import Disk, remove
 from hpc_dl.launch.staging.listing import File, StagingListing, describe, disk_bytes
 from hpc_dl.launch.staging.relocation import relocate
 
-DATA, ENVIRONMENT = "data", "environment"
+DATA = "data"
+ENVIRONMENT = "environment"
 #: The directory for a single file from the coordinator: the archive or the data listing.
 _INBOX = "inbox"
 #: A file in a packed dataset's copy that names the original, which has any missing shards.

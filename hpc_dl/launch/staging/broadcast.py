@@ -21,7 +21,8 @@ from hpc_dl.launch.staging.listing import File, StagingListing
 
 PIECE_BYTES, PIECE_FILES = 4 << 20, 128
 #: Concurrent reads from the shared file system, and concurrent fetches from other nodes.
-_READS, _FETCHES = 3, 8
+_READS = 3
+_FETCHES = 8
 #: Seconds without data after which a node gives up on a peer.
 PEER_TIMEOUT = 120.0
 
@@ -132,8 +133,12 @@ class FileBroadcast:
         self.read_bytes = self.copied_bytes = 0
         """Bytes read from the shared file system, and bytes received from any source."""
         self.name, self._files, self._pieces = name, listing.files, cut(listing)
-        self._source, self._target, self._parts = source, target, parts
-        self._peers, self._node, self._secret = peers, node, secret
+        self._source = source
+        self._target = target
+        self._parts = parts
+        self._peers = peers
+        self._node = node
+        self._secret = secret
         self._trees, self._whole = Trees(peers), set(present)
         self._missing = Counter(extent.file for piece in self._pieces for extent in piece)
         self._begun: dict[int, Future[None]] = {}

@@ -92,7 +92,10 @@ class Coordinator:
     def __init__(
         self, nodes: AgentConnections, folder: Path, copies: Copies, say: Callable[[str], object]
     ) -> None:
-        self._nodes, self._folder, self._copies, self._say = nodes, folder, copies, say
+        self._nodes = nodes
+        self._folder = folder
+        self._copies = copies
+        self._say = say
         self._without_disk: dict[str, str] = {}
         self._next_line = 0.0
 

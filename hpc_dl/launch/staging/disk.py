@@ -18,7 +18,8 @@ SCRATCH = "HPC_DL_SCRATCH"
 _VARIABLES = (SCRATCH, "SLURM_TMPDIR", "TMPDIR")
 _SHARED = {"beegfs", "ceph", "cifs", "dvs", "fuse.sshfs", "gpfs", "lustre", "nfs", "nfs4", "panfs"}
 #: Space left free for the training run: this many bytes, or this fraction of a small disk.
-_RESERVE_BYTES, _RESERVE_PART = 2e9, 0.1
+_RESERVE_BYTES = 2e9
+_RESERVE_PART = 0.1
 _HINT = "choose a node-local disk with --set scratch=DIRECTORY"
 
 

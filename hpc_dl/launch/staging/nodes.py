@@ -16,7 +16,8 @@ from hpc_dl.core.launcher_env import start_timeout
 from hpc_dl.launch.staging.connection import Connection, Listener, extended_timeout
 
 #: Seconds for agents to start, and seconds without a heartbeat after which a node is lost.
-START_TIMEOUT, SILENCE_TIMEOUT = 120.0, 90.0
+START_TIMEOUT = 120.0
+SILENCE_TIMEOUT = 90.0
 #: Additional start-up seconds per node: srun and the shared file system are slower in large jobs.
 _START_SECONDS_PER_NODE = 0.5
 #: Seconds without progress after which a command is abandoned, for example on a hung disk.

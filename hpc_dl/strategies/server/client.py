@@ -145,7 +145,9 @@ class SnapshotSender:
     """
 
     def __init__(self, group: ServerGroup, snapshot: Callable[[int], ShardSnapshot]):
-        self._group, self._snapshot, self._closed = group, snapshot, False
+        self._group = group
+        self._snapshot = snapshot
+        self._closed = False
         self._requests = MessageChannel(group.comm, TO_SNAPSHOT_SENDERS)
         self._to_servers = MessageChannel(group.comm, TO_SERVERS)
         threading.Thread(target=self._serve, name="hpc_dl.snapshots", daemon=True).start()
@@ -166,7 +168,8 @@ class SnapshotSender:
                 body = pack({"order": progress, "weights": weights, "saved": saved})
             else:
                 body = np.array(progress, np.int64).view(np.uint8)
-            kind, extra = MessageKind.SNAPSHOT, (shard, view, 0)
+            kind = MessageKind.SNAPSHOT
+            extra = (shard, view, 0)
             self._to_servers.send(request.source, kind, 0, request.value, body, extra=extra)
 
     def _poll(self) -> Any:
@@ -184,7 +187,8 @@ class WorkerShard:
 
     def __init__(self, plan: ShardPlan, start: Array, rank: int):
         """Initialize from ``start``, the flat weights of all parameters."""
-        self._plan, self._rank = plan, rank
+        self._plan = plan
+        self._rank = rank
         self._spans = _spans(plan.pieces)
         self.feedback = ErrorFeedback(plan.codec(rank))
         self.version = 0

@@ -81,7 +81,8 @@ class ProcessServers(ServerGroup):
 
     def __init__(self, comm: Messages, view: Callable[[], MembershipView], replicas: int):
         super().__init__(comm)
-        self._current_view, self.replicas = view, replicas
+        self._current_view = view
+        self.replicas = replicas
 
     def view(self) -> MembershipView:
         return self._current_view()

@@ -61,7 +61,9 @@ class ProcessService(Service):
                 f"0..{len(view.servers) - 1}, or more servers: hpc-dl launch --servers "
                 f"{rules.replicas + 1}"
             )
-        self._comm, self._label, self._replicas = comm, setting.label, rules.replicas
+        self._comm = comm
+        self._label = setting.label
+        self._replicas = rules.replicas
         self._description = describe(setting, rules)
         self._resets = 0
         self._snapshot_sender: SnapshotSender | None = None
@@ -99,7 +101,8 @@ def describe(setting: Setting, rules: Rules) -> str:
     Raises:
         OptionError: A compressor or optimizer cannot be recreated in another process.
     """
-    model, policy = setting.model, setting.policy
+    model = setting.model
+    policy = setting.policy
     return json.dumps(
         {
             "parameters": [[segment.name, segment.shape] for segment in model.unit.segments],
@@ -120,7 +123,8 @@ def describe(setting: Setting, rules: Rules) -> str:
 def read_description(text: str) -> tuple[Rules, Plans]:
     """Return the rules and shard plans for a result of ``describe``."""
     known = json.loads(text)
-    segments, end = [], 0
+    segments = []
+    end = 0
     for name, shape in known["parameters"]:
         segments.append(Segment(name, tuple(shape), end))
         end = segments[-1].stop

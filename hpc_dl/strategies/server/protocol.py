@@ -20,7 +20,9 @@ from hpc_dl.errors import OptionError
 from hpc_dl.strategies.messages import Bytes
 
 #: Tags of the messages to servers, to workers, and to the threads that send snapshots to servers.
-TO_SERVERS, TO_WORKERS, TO_SNAPSHOT_SENDERS = 1, 2, 3
+TO_SERVERS = 1
+TO_WORKERS = 2
+TO_SNAPSHOT_SENDERS = 3
 _LENGTH = struct.Struct("<q")
 
 

@@ -51,7 +51,9 @@ class Server:
     def __init__(
         self, group: ServerGroup, plans: Mapping[int, ShardPlan], max_staleness: int | None
     ):
-        self._group, self._plans, self._max_staleness = group, plans, max_staleness
+        self._group = group
+        self._plans = plans
+        self._max_staleness = max_staleness
         self._number = group.comm.rank
         self._to_servers = MessageChannel(group.comm, TO_SERVERS)
         self._to_workers = MessageChannel(group.comm, TO_WORKERS)
@@ -200,7 +202,8 @@ class Server:
                 self._send(server, MessageKind.DROP, shard)
 
     def _request_snapshot(self, worker: int, shard: int, with_weights: float = 0.0) -> None:
-        kind, extra = MessageKind.NEED_SNAPSHOT, (shard, self._view.number, 0)
+        kind = MessageKind.NEED_SNAPSHOT
+        extra = (shard, self._view.number, 0)
         self._to_snapshot_senders.send(worker, kind, value=with_weights, extra=extra)
 
     def _handle_snapshot(self, message: Message) -> bool:

@@ -167,7 +167,8 @@ class ElasticService(Service):
         if self._closed is not None:
             return
         self._closed = closed = threading.Event()
-        member, group = self._comm.member, self._server_group
+        member = self._comm.member
+        group = self._server_group
         self._snapshots = SnapshotSender(group, snapshot)
         server = Server(group, self.plans, self._rules.max_staleness)
 
@@ -206,7 +207,8 @@ class _WorkersAsServers(ServerGroup):
 
     def __init__(self, comm: Messages, member: Member, members: Sequence[int], replicas: int):
         super().__init__(comm)
-        self._member, self._members = member, members
+        self._member = member
+        self._members = members
         self.replicas = max(1, replicas)
         self._view = MembershipView(-1, ())
 

@@ -31,7 +31,8 @@ class ShardPlan(NamedTuple):
 
     def codec(self, worker: int) -> ArrayCodec:
         """Return the codec of messages between the owner and a worker."""
-        segments, offset = [], 0
+        segments = []
+        offset = 0
         for piece in self.pieces:
             segments.append(Segment(piece.name, piece.shape, offset))
             offset += piece.stop - piece.start
@@ -179,7 +180,8 @@ class ServerShard:
         return message.kind != MessageKind.PULL or message.number <= self.store.version
 
     def _reply(self, message: Message, base_ids: Iterator[float]) -> Reply:
-        worker, version = message.source, self.store.version
+        worker = message.source
+        version = self.store.version
         if message.kind == MessageKind.FLUSH:
             return Reply(worker, MessageKind.FLUSHED, version)
         if message.kind == MessageKind.COUNT_STEPS:
@@ -242,7 +244,8 @@ class ParameterStore:
         self.period_steps: dict[int, int] = {}
         """Steps of each worker in this period, up to its last gradient."""
         self.last_period_steps: dict[int, int] = {}
-        self._optimizer, self._synchronous = optimizer, synchronous
+        self._optimizer = optimizer
+        self._synchronous = synchronous
         self._next: dict[int, int] = {}
         """The sequence number of each worker's next gradient. A lower one is a duplicate."""
         self._pending: dict[int, dict[int, GradientPush]] = {}
@@ -258,7 +261,8 @@ class ParameterStore:
         self._next[worker] = push.number + 1
         self.period_steps[worker] = push.period_steps
         if push.steps >= self._most_steps:  # A straggler must not rewind the shared schedule.
-            self._most_steps, self._rates = push.steps, push.rates
+            self._most_steps = push.steps
+            self._rates = push.rates
         if not self._synchronous:
             self._step([push])
         elif push.number >= self.version:

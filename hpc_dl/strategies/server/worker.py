@@ -40,7 +40,9 @@ class Worker(StrategyRunner):
 
     def __init__(self, setting: Setting, name: str, rules: Rules):
         """Start from weights that are equal on all ranks. Collective: every rank must call it."""
-        self._model, self._rules, self._comm = setting.model, rules, setting.group.comm
+        self._model = setting.model
+        self._rules = rules
+        self._comm = setting.group.comm
         self._service = start_service(setting, name, rules)
         self._rank = self._service.group.comm.rank
         self._weights = setting.model.weights()
@@ -120,7 +122,8 @@ class Worker(StrategyRunner):
         return accepted
 
     def _clear_gradient(self) -> None:
-        self._gradient, self._samples = None, 0.0
+        self._gradient = None
+        self._samples = 0.0
         self._touched = np.zeros_like(self._touched)
 
     def _version(self) -> int:
@@ -159,7 +162,8 @@ class Worker(StrategyRunner):
 
     def _pull(self) -> None:
         """Fetch the servers' weights, waiting until they are recent enough."""
-        kind, max_lead = MessageKind.PULL, self._rules.max_lead
+        kind = MessageKind.PULL
+        max_lead = self._rules.max_lead
         self._receive(
             {
                 number: ShardRequest(kind, shard.oldest_version(max_lead), shard.base_id)
@@ -278,7 +282,8 @@ class Worker(StrategyRunner):
 
     def traffic(self) -> Traffic:
         """Return steps, bytes sent and seconds waited so far, without those of the server."""
-        requests, replies = self._client.requests, self._client.replies
+        requests = self._client.requests
+        replies = self._client.replies
         return Traffic(self._steps, requests.bytes_sent, replies.wait_seconds, requests.bytes_dense)
 
     def state_dict(self) -> dict[str, Any]:

@@ -63,13 +63,15 @@ class Chooser:
         """
         self._auto = auto
         self._count = itertools.count(1).__next__ if count is None else count
-        self._steps_taken, self._next_choice = 0, auto.steps
+        self._steps_taken = 0
+        self._next_choice = auto.steps
         self._end_of_warmup = 0
         self._first_gradient: float | None = None
         self._policies = [policy_of(candidate) for candidate in auto.candidates]
         self._names = [_name(candidate) for candidate in auto.candidates]
         self._predictions: list[Prediction] = []
-        self._dense_step, self._bias = 0.0, 1.0
+        self._dense_step = 0.0
+        self._bias = 1.0
         self._lower_bounds: list[float] = []
         self._current = -1
         self._timed: dict[int, float] = {}
@@ -103,7 +105,8 @@ class Chooser:
             self._waits.append(waited)
             first = began if self._first_gradient is None else self._first_gradient
             self._backwards.append(max(0.0, began - first))
-        self._ended, self._first_gradient = now, None
+        self._ended = now
+        self._first_gradient = None
 
     def is_due(self) -> bool:
         """Return whether enough steps have been measured for a choice."""

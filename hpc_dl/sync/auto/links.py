@@ -13,7 +13,8 @@ from hpc_dl.sync.auto.measure import LARGEST, SMALL, memory_of, slowest, timed
 
 #: The all-reduce duration in seconds beyond which larger messages show nothing new, and the number
 #: of repetitions, since the machine may be busy.
-LONG, REPEATS = 0.1, 3
+LONG = 0.1
+REPEATS = 3
 #: The number of small messages that are timed back to back.
 EXCHANGES = 4
 
@@ -64,7 +65,8 @@ def measure_links(comm: Communicator, device: Any = None) -> Links:
     """
     # `cross_size` counts only the nodes that have this local rank.
     nodes = int(slowest(comm, comm.cross_size)[0])
-    per_node, node_rate = 1.0, 0.0
+    per_node = 1.0
+    node_rate = 0.0
     if comm.size > nodes:
         # Only the first node is measured. Horovod would register each node's process set on all
         # ranks, and visit all sets in every cycle for the rest of the job.

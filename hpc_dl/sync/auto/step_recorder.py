@@ -75,7 +75,8 @@ log = logging.getLogger("hpc_dl")
 #: Any value but 0 enables recording.
 VARIABLE = MEASURE_STEPS
 #: The steps that are skipped, since they allocate and compile, and those that are measured.
-WARMUP, STEPS = 4, 20
+WARMUP = 4
+STEPS = 20
 
 
 class StepRecorder:
@@ -144,7 +145,8 @@ class StepRecorder:
                 VARIABLE,
             )
             return
-        sizes, times = (comm.size, comm.local_size), (step, compute, backward)
+        sizes = (comm.size, comm.local_size)
+        times = (step, compute, backward)
         found = MeasuredStep(*sizes, *times, parameters, int(memory), not any_busy, links)
         try:
             Path(folder).mkdir(parents=True, exist_ok=True)

@@ -95,7 +95,10 @@ class Exchange(ABC):
         Args:
             memory: The memory that holds the buckets; the default is the host's.
         """
-        self.comm, self.unit, self.scheme, self.seed = comm, unit, scheme, seed
+        self.comm = comm
+        self.unit = unit
+        self.scheme = scheme
+        self.seed = seed
         self.memory = memory or Memory()
         self.ranks = comm.size
         """The number of gradients in the average; more if each bucket holds the sum of a node."""
@@ -218,7 +221,8 @@ class Exchange(ABC):
         self, bucket: Floats, new: StepState, number: int, finite: bool, measure: bool
     ) -> tuple[int, bool]:
         step = Step(number, self.comm.rank, self.comm.size, self.seed)
-        residual, corrected = new.residual, None
+        residual = new.residual
+        corrected = None
         if measure and finite:
             gradient = self.memory.dot(bucket, bucket)
             corrected = self._corrected(bucket, residual)
@@ -313,7 +317,8 @@ class Exchange(ABC):
     def _measure(
         self, gradient: float, corrected: Floats, residual: Floats | None, step: Step
     ) -> Health:
-        dot, rest = self.memory.dot, 0.0
+        dot = self.memory.dot
+        rest = 0.0
         if residual is None:
             sent = self._decoded(corrected, step)
             sent[self._gap_places] = 0

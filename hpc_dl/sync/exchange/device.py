@@ -54,7 +54,8 @@ class DeviceTwoPhaseExchange(TwoPhaseExchange):
         super().__init__(*args)
 
     def _encode_shards(self, bucket: Any, residual: Any, step: Step, parts: list[Array]) -> None:
-        lo, hi = self._lo, self._hi
+        lo = self._lo
+        hi = self._hi
         if hi - lo == self.unit.size:
             return
         # Including this rank's own shard makes for fewer, if larger, kernels.

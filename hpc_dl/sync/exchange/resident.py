@@ -429,7 +429,8 @@ class ResidentGatherExchange(ResidentShardedExchange):
 
     def _merge_server_residual(self, new: StepState) -> None:
         """Move the server residual to the residual, in a step that sums no shards."""
-        residual, server = new.residual, new.server_residual
+        residual = new.residual
+        server = new.server_residual
         if self._has_server_residual and residual is not None and server is not None:
             self._add_server_residual(residual, server, slice(self._lo, self._hi))
             server[:] = 0

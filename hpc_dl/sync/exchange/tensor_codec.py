@@ -35,7 +35,9 @@ class _MessageCodec:
     """Converts between flat tensors and messages, with one batch for each shape of piece."""
 
     def __init__(self, kernels: TensorKernels, runs: list[Run], size: int):
-        self._kernels, self._runs, self.size = kernels, runs, size
+        self._kernels = kernels
+        self._runs = runs
+        self.size = size
         edges = [edge for run in runs for edge in (run.offset, run.offset + run.size)]
         self._lengths = [b - a for a, b in pairwise([0, *edges, size])]
         """The lengths of the gaps and the runs, which alternate."""
@@ -102,7 +104,9 @@ class TensorCodecExchange(ShardedExchange):
 
     def _choose_layout(self, kernels: TensorKernels) -> Layout:
         """Choose the layout, without slices if a plugin accepts only its model's own shapes."""
-        codec, unit, size = self._codec, self.unit, self.comm.size
+        codec = self._codec
+        unit = self.unit
+        size = self.comm.size
         unsliced = choose_layout(codec, unit, size, can_slice=False)
         try:
             layout = choose_layout(codec, unit, size)

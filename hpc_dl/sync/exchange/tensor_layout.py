@@ -88,7 +88,9 @@ def choose_layout(codec: TensorCodec, unit: Unit, size: int, can_slice: bool = T
 def _cut(codec: TensorCodec, unit: Unit, limit: int) -> Iterator[Run]:
     """Cut each parameter into pieces of at most ``limit`` values, or into single rows."""
     for segment in sorted(unit.segments, key=lambda segment: segment.offset):
-        shape, offset, size = segment.shape, segment.offset, segment.size
+        shape = segment.shape
+        offset = segment.offset
+        size = segment.size
         if not size:
             continue
         if type(codec) is ChunkedTopK:

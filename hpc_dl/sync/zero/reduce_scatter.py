@@ -86,7 +86,9 @@ class BufferRing:
 
     def __init__(self, comm: Communicator, shards: GatheredBuffers, slots: int):
         """Create a ring of ``slots`` buffers, which ``reserve`` allocates from ``shards``."""
-        self._comm, self._shards, self._slots = comm, shards, slots
+        self._comm = comm
+        self._shards = shards
+        self._slots = slots
         self._buffers: list[Buffer] = []
 
     @property
@@ -221,7 +223,9 @@ class RowReduction:
             casts: Determines the data types in which gradients are sent.
             reuses_memory: Whether a step may overwrite the results of the previous one.
         """
-        self.group, self._casts, self._reuses_memory = group, casts, reuses_memory
+        self.group = group
+        self._casts = casts
+        self._reuses_memory = reuses_memory
         self._call = CallSignature("gather", f"{label}.rows", op=op.value)
         self._scale = scale / group.comm.size if op is Op.AVERAGE else scale
         self._plans: dict[Any, _ChunkPlan] = {}
@@ -325,7 +329,9 @@ class RowStep(ChunkedReduction):
             as_array: Converts a gradient to a host array.
         """
         super().__init__(parameters, chunks)
-        self._reduction, self._rows, self._as_array = reduction, rows, as_array
+        self._reduction = reduction
+        self._rows = rows
+        self._as_array = as_array
         self._results: dict[int, Array] = {}
         self._calls = OrderedCalls()
         self._last: Callable[[], None] | None = None

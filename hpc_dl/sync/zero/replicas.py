@@ -248,7 +248,10 @@ class Replicas:
     def __init__(self, group: Group, label: str, state: DividedState):
         """Place the partitions on the current ranks. ``label`` must be the same on all of them."""
         assert group.elastic is not None
-        self._group, self._comm, self._label, self._state = group, group.elastic, label, state
+        self._group = group
+        self._comm = group.elastic
+        self._label = label
+        self._state = state
         self._senders: tuple[object, Sequence[Sequence[int]]] = None, ()
         """The last result of ``senders``, with the placement and members for which it is valid."""
         self.restart()
@@ -276,7 +279,8 @@ class Replicas:
 
     def senders(self) -> Sequence[Sequence[int]]:
         """Return the partitions whose weights each current rank sends after an update."""
-        members, size = self._comm.members, self._comm.size
+        members = self._comm.members
+        size = self._comm.size
         if self._senders[0] != (key := (self.placement, members, size)):
             # Each of two ranks updates all rows, and a new rank has no peers during its warm-up.
             is_local = self._comm.is_new or self.ranks == 1 or len(self.placement.replicas) == 2

@@ -59,7 +59,8 @@ class AsynchronousConformance(Suite):
 
     def test_all_kinds_at_once_out_of_order(self, on_ranks: OnRanks) -> None:
         def check(comm: Communicator) -> None:
-            rank, size = comm.rank, comm.size
+            rank = comm.rank
+            size = comm.size
             shape, dtype = (1003, 2), FLOATS[0]
             total = expected(Op.SUM, shape, dtype, size)
             works: list[tuple[str, Work]] = []

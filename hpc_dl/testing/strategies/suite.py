@@ -17,7 +17,8 @@ from hpc_dl.strategies.registry import StrategySpec
 from hpc_dl.testing import run_threads
 from hpc_dl.world import Group
 
-INPUTS, OUTPUTS = 96, 4
+INPUTS = 96
+OUTPUTS = 4
 SIZES = (2, 3)
 STEPS = 60
 
@@ -26,7 +27,8 @@ class Momentum:
     """SGD with momentum on a flat array, for a worker or for the shards of a server."""
 
     def __init__(self, weights: Array, momentum: float):
-        self._weights, self._momentum = weights, momentum
+        self._weights = weights
+        self._momentum = momentum
         self._velocity = np.zeros_like(weights)
 
     def step(
@@ -72,7 +74,9 @@ class LeastSquares:
         rng = np.random.default_rng([7, seed])
         self.dtype = np.dtype(dtype)
         self.flat: Array = rng.standard_normal(self.unit.size).astype(self.dtype)
-        self.lr, self.decay, self._momentum = lr, decay, momentum
+        self.lr = lr
+        self.decay = decay
+        self._momentum = momentum
         self.optimizer = Momentum(self.flat, momentum)
         self._gradient = np.zeros_like(self.flat)
         self.steps = 0
@@ -90,7 +94,9 @@ class LeastSquares:
         """Set the gradient directly instead of computing it from a batch."""
         self._gradient = gradient.astype(self.dtype)
 
-    see, receive = compute_gradient, set_gradient  # their names in the first release
+    # their names in the first release
+    see = compute_gradient
+    receive = set_gradient
 
     def distance(self) -> float:
         """Return the RMS distance to the target weights."""

@@ -164,7 +164,8 @@ class AgreementBetweenNodes:
     """
 
     def __init__(self, transport: Transport, size: int):
-        self._transport, self._size = transport, size
+        self._transport = transport
+        self._size = size
         self._mismatched: list[bytes] = []
 
     def run(self, call: Call, collective: Callable[[], None] | None = None) -> None:

@@ -40,7 +40,8 @@ def _meet() -> JobIdentity:
     """Rendezvous at a free port of rank 0, which the communicator broadcasts."""
     comm = current().comm
     one_node = len(set(allgather_object(find_place().node))) == 1
-    store, address = None, None
+    store = None
+    address = None
     if comm.rank == 0:
         host = "127.0.0.1" if one_node else meeting_address()
         store = host_store(host, comm.size)

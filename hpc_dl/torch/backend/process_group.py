@@ -84,7 +84,8 @@ _NUMBERS = frozenset(
     }
 )
 #: The Python modules from which DDP's C++ code is entered: in backward, and after ``join()``.
-_BACKWARD, _JOINED = "torch.autograd.graph", "torch.nn.parallel.distributed"
+_BACKWARD = "torch.autograd.graph"
+_JOINED = "torch.nn.parallel.distributed"
 _is_profiling: Callable[[], bool] = torch._C._autograd._profiler_enabled
 
 

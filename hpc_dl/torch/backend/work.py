@@ -61,7 +61,8 @@ class CollectiveWork(Work):
             timeout: The default for ``wait``.
         """
         super().__init__()
-        self._result, self._timeout = result, timeout
+        self._result = result
+        self._timeout = timeout
         ended: Future[None] = Future()
         self._errors = errors = list[BaseException]()
 

@@ -159,7 +159,8 @@ class CommHookState:
                 "supported only by hvd.DistributedOptimizer"
             )
         compatibility.check_error_feedback(policy)
-        self._policy, self._guard = policy, guard
+        self._policy = policy
+        self._guard = guard
         self._saved: Saved = saved or {}
         self._loss: float | None = None
         self._reduction: DdpReduction | None = None
@@ -248,14 +249,16 @@ class CommHookState:
         reduction.load(self._saved)
         if self._loss is not None:
             reduction.report_loss(self._loss)
-        self._saved, self._optimizers = {}, None
+        self._saved = {}
+        self._optimizers = None
         return reduction
 
     def _owners(
         self, p: torch.Tensor
     ) -> tuple[DistributedDataParallel, list[torch.optim.Optimizer]]:
         """Return a parameter's model and optimizers, searching only for what was not given."""
-        model, optimizers = None, self._optimizers
+        model = None
+        optimizers = self._optimizers
         if self._model is not None:
             model = self._model()
             if model is None or not any(other is p for other in model.parameters()):
@@ -330,7 +333,8 @@ class CommHookState:
                 "without the residuals of the last step"
             )
         if self._shards is not None:
-            rank, size = self._shards.copy, self._shards.copies
+            rank = self._shards.copy
+            size = self._shards.copies
         self._load(state_of_rank(copies, rank, size, Op.AVERAGE) if copies else {})
 
     def state(self) -> dict[str, Any]:

@@ -153,7 +153,8 @@ class _Hook:
     """The hook that FSDP calls with the gradients that it has reduce-scattered within one mesh."""
 
     def __init__(self, group: ShardGroup, average: AverageShards):
-        self._group, self._average = group, average
+        self._group = group
+        self._average = average
         self._kept: torch.Tensor | None = None
         """The gradients accumulated while all-reduce was disabled."""
 

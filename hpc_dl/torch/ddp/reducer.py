@@ -331,7 +331,8 @@ class DdpReduction:
         follow_loss_scale(self._compression, (p for _, p in named))
         self._repeats = RepeatedPassCheck(self._compression)
         self._guard = DeferredReplicaGuard(self._group, guard)
-        self._may_lack, self._excludes_joined = may_lack, excludes_joined
+        self._may_lack = may_lack
+        self._excludes_joined = excludes_joined
         self._divisor = process_group.size()
         """The number of ranks over which this step's gradients are averaged."""
         self._reduces = process_group.size() > 1 or policy.takes_momentum
@@ -517,7 +518,8 @@ class DdpReduction:
 
     def _reduce_rows(self, name: str, p: torch.Tensor, gradient: torch.Tensor) -> torch.Tensor:
         """Average the sparse gradient of an embedding."""
-        policy, group = self._compression.policy, self._group
+        policy = self._compression.policy
+        group = self._group
         result, traffic = allreduce_sparse(p, gradient, Op.AVERAGE, policy, name, group)
         self._cast = sum_traffic([self._cast, traffic])
         return result

@@ -58,7 +58,9 @@ class CheckpointCallback(Callback):
             options: Keyword arguments for `Checkpointer`, such as ``every_steps`` and
                 ``on_divergence``.
         """
-        self._directory, self._replay, self._options = directory, replay_batches, options
+        self._directory = directory
+        self._replay = replay_batches
+        self._options = options
         self._fit: _CheckpointedFit | None = None
 
     def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
@@ -155,13 +157,16 @@ class _CheckpointedFit:
 
     def start(self) -> None:
         """Read the newest checkpoint, and wrap the Trainer's methods."""
-        trainer, part, wrap = self._trainer, self._part, self._patches.wrap
+        trainer = self._trainer
+        part = self._part
+        wrap = self._patches.wrap
         self._checkpoint.track(trainer=part, optimizers=part.optimizers)
         self._checkpoint.saves_start = False  # The Trainer has no optimizers or loaders yet.
         with part.reading():
             self._checkpoint.restore()
         self._needs_first_save = self._checkpoint.policy.rolls_back and not part.saved
-        loop, epoch_loop = trainer.fit_loop, trainer.fit_loop.epoch_loop
+        loop = trainer.fit_loop
+        epoch_loop = trainer.fit_loop.epoch_loop
         # Lightning's handlers would requeue the job a second time.
         wrap(trainer._signal_connector, "register_signal_handlers", lambda original: None)
         if part.saved:  # It takes precedence over `ckpt_path`.
@@ -209,7 +214,8 @@ class _CheckpointedFit:
             self._step = saved["global_step"]
             self._check_stage(is_finished=True)
         self._part.start_training(original)
-        self._step, self._loss = self._trainer.global_step, None
+        self._step = self._trainer.global_step
+        self._loss = None
         if not self._has_trained:  # The checkpoint was read before the strategy set up the model.
             self._checkpoint.remember_unsaved(self._step)
 
@@ -249,7 +255,8 @@ class _CheckpointedFit:
         if self._needs_first_save:
             self._needs_first_save = False
             self._checkpoint.save(self._trainer.global_step)
-        trainer, skip_list = self._trainer, self._checkpoint.skip_list
+        trainer = self._trainer
+        skip_list = self._checkpoint.skip_list
         # Counting the batches of all ranks keeps the place in the epoch if the world size changes.
         start = trainer.fit_loop.epoch_loop.batch_progress.current.ready * trainer.world_size
         span = Span("trainer", trainer.current_epoch, start, start + trainer.world_size)
@@ -278,7 +285,8 @@ class _CheckpointedFit:
 
     def _report_step(self, between_epochs: bool) -> None:
         """Let the checkpointer save or stop, if an optimizer step was taken since the last call."""
-        step, strategy = self._trainer.global_step, self._trainer.strategy
+        step = self._trainer.global_step
+        strategy = self._trainer.strategy
         ranks_wait = getattr(strategy, "ranks_wait", True)
         if step == self._step or not (ranks_wait or between_epochs):
             return

@@ -20,7 +20,8 @@ from hpc_dl.checkpoint.parts.generators import savable_generator
 
 LIBRARIES = ("lightning", "pytorch_lightning", "hpc_dl")
 #: The search follows this many references, and visits this many items at each end of a container.
-_DEPTH, _ITEMS = 12, 500
+_DEPTH = 12
+_ITEMS = 500
 #: The search visits at most this many values.
 _VALUES = 200_000
 #: A CRC covers at most this many evenly spaced elements of a tensor, and of an array.

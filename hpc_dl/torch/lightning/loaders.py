@@ -33,14 +33,17 @@ class TrainLoaders:
             replay: Read the completed batches of an epoch even if they can be skipped by index.
             warn: Called with each reason why a resumed run may differ.
         """
-        self._trainer, self._loop = trainer, trainer.fit_loop
-        self._replay, self._warn = replay, warn
+        self._trainer = trainer
+        self._loop = trainer.fit_loop
+        self._replay = replay
+        self._warn = warn
         #: Snapshots from before the loaders' creation, their ``iter()``, and the first batch.
         self._history: dict[str, Any] = {}
         #: Batches that Lightning counts as fetched although it has not read them (``ckpt_path``).
         self._unread = 0
         self._saved: Sequence[State] = ()
-        self._rank, self._resized = 0, False
+        self._rank = 0
+        self._resized = False
         self._stale: dict[str, Any] = {}
         self._may_be_exhausted = False
 
@@ -86,7 +89,8 @@ class TrainLoaders:
 
     def state(self, within_epoch: bool) -> dict[str, Any]:
         """Return the position between two batches, or between two epochs."""
-        fetcher, validation = self._loop._data_fetcher, self._loop.epoch_loop.val_loop
+        fetcher = self._loop._data_fetcher
+        validation = self._loop.epoch_loop.val_loop
         stateful = self._loop._combined_loader._state_dicts()
         state = {
             "created": self._history.get("created"),
@@ -175,8 +179,11 @@ class TrainLoaders:
             rank: This rank's index in ``states``; it may exceed their number.
             resized: Whether the world size has changed.
         """
-        self._saved, self._rank, self._resized = states, rank, resized
-        own, epochs = self._own, self._loop.epoch_progress.current
+        self._saved = states
+        self._rank = rank
+        self._resized = resized
+        own = self._own
+        epochs = self._loop.epoch_progress.current
         if own and own["created_in"] != self._loop._last_train_dl_reload_epoch:
             self._rewind("created")
             current = epochs.processed, epochs.completed
@@ -211,11 +218,9 @@ class TrainLoaders:
 
     def resume_within_epoch(self, done: int) -> None:
         """Make the fetcher continue after ``done`` batches. This changes the global RNG state."""
-        fetcher, combined, loaders = (
-            self._loop._data_fetcher,
-            self._loop._combined_loader,
-            self._loaders,
-        )
+        fetcher = self._loop._data_fetcher
+        combined = self._loop._combined_loader
+        loaders = self._loaders
         ahead = getattr(fetcher, "prefetch_batches", 0) if fetcher.length is None else 0
         read = done + ahead if self._resized else self._own.get("read", done + ahead)
         self._remember_attributes("iter")
@@ -237,7 +242,8 @@ class TrainLoaders:
             last = self._read(count, restored, None if skipped else draws)
         if ahead:
             fetcher.batches = self._prefetched() if restored else last
-        fetcher.fetched, self._unread = read, 0
+        fetcher.fetched = read
+        self._unread = 0
         self._history["iter"], self._history["fetch"] = (
             self._own.get("iter"),
             self._own.get("fetch"),
@@ -427,7 +433,9 @@ class _SkippingSampler:
     """
 
     def __init__(self, loader: Any, count: int, draws: _Draws):
-        self._loader, self._count, self._draws = loader, count, draws
+        self._loader = loader
+        self._count = count
+        self._draws = draws
 
     def __enter__(self) -> None:
         if self._count:
@@ -437,7 +445,8 @@ class _SkippingSampler:
 
     def __exit__(self, *_: object) -> None:
         if self._count:
-            vars(self._loader)[self._name], self._count = self._sampler, 0
+            vars(self._loader)[self._name] = self._sampler
+            self._count = 0
 
     def __iter__(self) -> Iterator[Any]:
         # A loader with workers calls this twice, and discards the first iterator.

@@ -43,7 +43,9 @@ class ReportLogger(Logger):
         epoch = values.pop("epoch", None)
         trainer = self._trainer
         if trainer is None:
-            done, total, show = step, None, True
+            done = step
+            total = None
+            show = True
         else:
             done, show = trainer.global_step, trainer.progress_bar_callback is None
             planned = trainer.estimated_stepping_batches

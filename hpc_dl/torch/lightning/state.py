@@ -79,7 +79,8 @@ class OptimizersPart:
 
     def release(self) -> None:
         """Free the saved state."""
-        self._state, self._rank_states = {}, ((), 0, 1)
+        self._state = {}
+        self._rank_states = ((), 0, 1)
 
 
 class TrainerPart:
@@ -96,7 +97,8 @@ class TrainerPart:
     )
 
     def __init__(self, trainer: Any, replay: bool = False):
-        self._trainer, self._connector = trainer, trainer._checkpoint_connector
+        self._trainer = trainer
+        self._connector = trainer._checkpoint_connector
         self._loop = trainer.fit_loop
         self._warned: set[str] = set()
         self.optimizers = OptimizersPart(trainer)
@@ -107,7 +109,8 @@ class TrainerPart:
         self.saved: Mapping[str, Any] = {}
         """The state that was read, until training has resumed."""
         self._rank_states: Sequence[Any] = ()
-        self._rank, self._is_reading = 0, False
+        self._rank = 0
+        self._is_reading = False
         self._generators: Any = None
         self._weights: dict[str, Any] = {}
         self._initial_modes: dict[str, bool] = {}
@@ -272,7 +275,8 @@ class TrainerPart:
 
     def load_rank_states(self, states: Sequence[Any], rank: int, size: int) -> None:
         """Keep the per-rank states until the Trainer is ready for them."""
-        self._rank_states, self._rank = states, rank
+        self._rank_states = states
+        self._rank = rank
 
     # --- restoring ------------------------------------------------------------------------
 
@@ -307,7 +311,8 @@ class TrainerPart:
 
     def rewind(self) -> None:
         """Undo the changes of training that loading a checkpoint does not, before a rollback."""
-        trainer, epoch_loop = self._trainer, self._loop.epoch_loop
+        trainer = self._trainer
+        epoch_loop = self._loop.epoch_loop
         trainer.should_stop = False
         for progress in (
             self._loop.epoch_progress,
@@ -359,7 +364,8 @@ class TrainerPart:
             self._finish()
 
     def _restore_training(self, within_epoch: bool) -> None:
-        trainer, saved = self._trainer, self.saved
+        trainer = self._trainer
+        saved = self.saved
         with self._loaded():
             self._connector.restore_training_state()
         _clear_restart_flags(self._loop)
@@ -477,7 +483,9 @@ class TrainerPart:
             self.gradients.load(own["gradients"])
         generators().load_rank_states([self._generators], 0, 1)
         self.optimizers.release()
-        self.saved, self._rank_states, self._weights = {}, (), {}
+        self.saved = {}
+        self._rank_states = ()
+        self._weights = {}
 
     def _restore_modes(self) -> None:
         modes = uncompiled_keys(self.saved.get("modes", {}))

@@ -28,7 +28,8 @@ class TensorAttributes:
     """
 
     def __init__(self, trainer: Any, warn: Callable[[str], None]):
-        self._trainer, self._warn = trainer, warn
+        self._trainer = trainer
+        self._warn = warn
         self._initial: dict[str, list[tuple[weakref.ref[torch.Tensor], int]]] = {}
         """The tensors of each attribute at the start, with their checksums."""
         self._initial_hidden: dict[str, int] = {}
@@ -78,7 +79,9 @@ class TensorAttributes:
 
     def state(self) -> dict[str, Any]:
         """Return the attributes that have changed, and checksums of state that is not saved."""
-        saved, too_large, free = {}, {}, SAVED_BYTES
+        saved = {}
+        too_large = {}
+        free = SAVED_BYTES
         for key, value in self._attributes():
             tensors = [] if value is None else tree_leaves(value)
             initial = self._initial.get(key, [])
@@ -162,7 +165,8 @@ class CarriedGradients:
     """
 
     def __init__(self, trainer: Any, warn: Callable[[str], None]):
-        self._trainer, self._warn = trainer, warn
+        self._trainer = trainer
+        self._warn = warn
         self._watched: dict[torch.Tensor, tuple[str, Any]] = {}
         """The name of each parameter, and the handle of its hook."""
 

@@ -113,7 +113,9 @@ class BlockOrder:
         """
         self.predicts = predicts
         self._names = _sharded_blocks(root)
-        self._data, self._shards, self._shares_loss = mesh.data, mesh.data, False
+        self._data = mesh.data
+        self._shards = mesh.data
+        self._shares_loss = False
         self._is_sharded = mesh.shard_size > 1
         if self._is_sharded and mesh.shard_size < mesh.data_size:
             groups = mesh.ranks.transpose(0, 1, 3, 2).reshape(-1, mesh.shard_size)
@@ -152,7 +154,8 @@ class BlockOrder:
                 raise _different_blocks(error) from None  # This rank was at another collective.
             raise
         finally:
-            self._shares_loss, self._unconfirmed = False, []
+            self._shares_loss = False
+            self._unconfirmed = []
 
     def _begin(self, root: nn.Module, _: Any) -> None:
         self._confirm()
@@ -262,7 +265,8 @@ class BlockBounds:
     def _end(self, *_: Any) -> None:
         for block in self._layers:
             self._before_block(block)
-        self._layers, self._is_in_forward = {}, False
+        self._layers = {}
+        self._is_in_forward = False
 
     def _watch(self, block: nn.Module) -> None:
         if layers := self._layers.get(block):

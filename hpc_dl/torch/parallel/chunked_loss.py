@@ -151,8 +151,12 @@ class DeferredLogits:
             compute: returns these logits, given those of ``parent``.
         """
         self.shape = torch.Size([*head.hidden.shape[:-1], head.vocabulary])
-        self.dtype, self.device, self.ndim = dtype, head.hidden.device, head.hidden.ndim
-        self._head, self._parent, self._compute = head, parent, compute
+        self.dtype = dtype
+        self.device = head.hidden.device
+        self.ndim = head.hidden.ndim
+        self._head = head
+        self._parent = parent
+        self._compute = compute
         self._children = weakref.WeakSet[DeferredLogits]()
         self._value: Tensor | None = None
         self._needs_graph = torch.is_grad_enabled()
@@ -300,7 +304,8 @@ class _ChunkedCrossEntropy(torch.autograd.Function):
             totals, picks = head.gather(torch.stack([total, picked]))
             total, picked = totals.logsumexp(1, keepdim=True), picks.sum(1, keepdim=True)
         ctx.save_for_backward(hidden, weight, bias, labels, total)
-        ctx.transforms, ctx.first = head.transforms, head.first
+        ctx.transforms = head.transforms
+        ctx.first = head.first
         return (total - picked)[:, 0]
 
     @staticmethod

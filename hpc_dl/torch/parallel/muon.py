@@ -94,7 +94,8 @@ def _update_round(
         # The iteration starts with this rounding, so sending 16 bits loses nothing.
         matrices.append(_Matrix(p, update.to(torch.bfloat16, copy=True), index))
     axes = [axis for axis in range(mesh.ndim) if mesh.size(axis) > 1]
-    held, held_before = matrices, {}
+    held = matrices
+    held_before = {}
     for axis in axes:
         held_before[axis] = held
         _gather(held, mesh, axis)

@@ -103,7 +103,8 @@ class DtypeFallback(TorchFunctionMode):
     """
 
     def __init__(self, device: torch.device):
-        self._device, self._is_needed = device, False
+        self._device = device
+        self._is_needed = False
 
     def attach(self, model: nn.Module, recomputed: Sequence[nn.Module]) -> None:
         """Cover a model's forward pass, and the blocks that its backward pass runs again."""

@@ -16,7 +16,8 @@ T = TypeVar("T")
 
 def _on_first_rank(name: str, function: Callable[[], T]) -> T:
     """Return rank 0's result on all ranks, or raise its error on all ranks."""
-    result, message = None, None
+    result = None
+    message = None
     if current().comm.rank == 0:
         try:
             result = function()

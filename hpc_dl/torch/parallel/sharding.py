@@ -16,7 +16,10 @@ if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
 
 #: The names of the dimensions of a ``DeviceMesh``.
-PIPELINE, REPLICATE, SHARD, TENSOR = "pipeline", "replicate", "shard", "tp"
+PIPELINE = "pipeline"
+REPLICATE = "replicate"
+SHARD = "shard"
+TENSOR = "tp"
 #: Containers, which have no ``forward`` or only call their members.
 _CONTAINERS = (torch.nn.ModuleList, torch.nn.ModuleDict, torch.nn.Sequential)
 

@@ -25,9 +25,15 @@ from hpc_dl.core.dynamo import inlined
 from hpc_dl.torch.parallel.architectures import is_transformers_config
 from hpc_dl.torch.parallel.chunked_loss import DeferredLogits
 
-_COLUMNS, _ROWS, _EXPERTS, _VOCABULARY = "colwise", "rowwise", "experts", "vocabulary"
-_GATHERED, _SPLIT = "colwise_gather_output", "rowwise_split_input"
-_PARTIAL, _LATENT, _WHOLE = "replicated_with_grad_allreduce", "mla_kv_a_proj", "replicate"
+_COLUMNS = "colwise"
+_ROWS = "rowwise"
+_EXPERTS = "experts"
+_VOCABULARY = "vocabulary"
+_GATHERED = "colwise_gather_output"
+_SPLIT = "rowwise_split_input"
+_PARTIAL = "replicated_with_grad_allreduce"
+_LATENT = "mla_kv_a_proj"
+_WHOLE = "replicate"
 _STYLES = (_COLUMNS, _ROWS, _GATHERED, _SPLIT, _PARTIAL, _LATENT, _WHOLE)
 #: Styles that have other names here. Embeddings and experts are recognized without a plan.
 _ALIASES = {
@@ -196,7 +202,8 @@ class TensorParallel:
     """Applies a plan to one rank's modules, whose parameters are on the ``meta`` device."""
 
     def __init__(self, plan: TensorPlan, mesh: DeviceMesh):
-        self._plan, self._mesh = plan, mesh
+        self._plan = plan
+        self._mesh = mesh
         self._size, self._rank = mesh.size(), mesh.get_local_rank()
         self._dims: dict[torch.Tensor, int | None] = {}
         self._summed: set[tuple[nn.Module, str]] = set()
@@ -314,7 +321,8 @@ class TensorParallel:
     @inlined
     def _experts(self, module: Any) -> Callable[..., torch.Tensor]:
         forward, count = module.forward, module.num_experts // self._size
-        module.num_experts, module._is_expert_parallel = count, True
+        module.num_experts = count
+        module._is_expert_parallel = True
 
         def route(x: torch.Tensor, chosen: torch.Tensor, weights: torch.Tensor) -> torch.Tensor:
             x, weights = self._sum_gradient(x), self._sum_gradient(weights)

@@ -88,7 +88,8 @@ class Workers:
             MismatchError: The workers have different models.
         """
         comm, rows = current().comm, np.asarray(ranks).reshape(len(ranks), -1)
-        self.rounds, self._model = rounds, model
+        self.rounds = rounds
+        self._model = model
         self._number, self._count = int(np.argwhere(rows == comm.rank)[0, 0]), len(rows)
         self._process_set = add_partition(rows.T.tolist())
         shards = check_parameters(self._process_set.group(), describe_shards(model))

@@ -114,7 +114,9 @@ class BatchMeans(TorchFunctionMode):
                 or only the gradient of its first cross-entropy.
         """
         super().__init__()
-        self._device, self._replicas, self._is_global = device, replicas, is_global
+        self._device = device
+        self._replicas = replicas
+        self._is_global = is_global
         self._sum: Count | None = None
         """The all-reduce over the replicas; None once it has been done in this step."""
         self._rounds: dict[bool, int] = {} if is_global else {True: 1, False: 1}
@@ -124,7 +126,8 @@ class BatchMeans(TorchFunctionMode):
         self._of_all: dict[int, torch.Tensor] = {}
         """The count of all replicas, by the number of the mean within a micro-batch."""
         self._weights: Sequence[float] = ()
-        self._weight, self._ranks = 1.0, 1
+        self._weight = 1.0
+        self._ranks = 1
         self.count: torch.Tensor | None = None
         """The denominator of the first mean for the whole batch, if there is one."""
         self._is_alone = self._is_last = True
@@ -149,7 +152,9 @@ class BatchMeans(TorchFunctionMode):
         """The reason why a mean of a tensor, or a quotient by a scalar, cannot be weighted."""
         self._has_read_size = False
         self._is_training = torch.is_grad_enabled()
-        self._means, self._has_read_count, self.is_reweighted = 0, False, False
+        self._means = 0
+        self._has_read_count = False
+        self.is_reweighted = False
 
     @property
     def has_warned(self) -> bool:
@@ -169,8 +174,11 @@ class BatchMeans(TorchFunctionMode):
             weights: the factors by which the caller multiplies the micro-batches' losses. A
                 reweighted mean is divided by its factor, and those with 0 are not counted.
         """
-        self._batch, self._totals, self._sum = batch, {}, total
-        self._of_all, self._round = {}, 0
+        self._batch = batch
+        self._totals = {}
+        self._sum = total
+        self._of_all = {}
+        self._round = 0
         self._weights = weights or [1.0] * len(batch)
         self._ranks = 1 if total is None else self._replicas
         # To combine several batches, evaluation needs the count even of a single micro-batch.
@@ -337,7 +345,8 @@ class BatchMeans(TorchFunctionMode):
 
     def _with_replicas(self, total: torch.Tensor, is_label_loss: bool) -> tuple[torch.Tensor, int]:
         """Return the count of the current mean on several replicas, and their number."""
-        found, ranks = total, 1
+        found = total
+        ranks = 1
         if self._ranks > 1 and self._is_last and (is_label_loss or self._is_global):
             if self._means not in self._of_all:
                 self._of_all[self._means] = self._exchange(total.float(), is_label_loss)
@@ -400,7 +409,8 @@ class BatchMeans(TorchFunctionMode):
 
     def _whole(self, x: torch.Tensor, counts: list[_Op], guards: list[_Op]) -> torch.Tensor | None:
         """Return this micro-batch's share of the full batch's denominator, if that is known."""
-        values, ranks = {}, 1
+        values = {}
+        ranks = 1
         for op in counts:
             if (total := self._total(op.inputs[0], op.applied_to)) is None:
                 return None

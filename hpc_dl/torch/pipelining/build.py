@@ -67,7 +67,8 @@ def build(
         )
     found = find_schedule(schedule)
     inputs = Inputs(divide(example_inputs, microbatches)[0])
-    make, order = None, None
+    make = None
+    order = None
     compilers: dict[str, Compiler] = {}
 
     def unwrapped(given: torch.nn.Module) -> torch.nn.Module:
@@ -168,7 +169,10 @@ class TracedPlan:
             trace = self.forward.trace(inputs, find_variable=True)
             cuts = Cuts(self.forward, trace, inputs, list(find_spans(model, layers, trace)))
             self.starts = [0, *choose_cuts(cuts, trace.layers, split, choose)]
-        self._layers, self._trace, self._inputs, self._device = layers, trace, inputs, device
+        self._layers = layers
+        self._trace = trace
+        self._inputs = inputs
+        self._device = device
 
     def weights(self, layout: StageLayout) -> list[Weight]:
         """Return each parameter with the stages that use it."""

@@ -183,7 +183,8 @@ class LayerPlan:
         except UnsupportedError:
             if example is not None:
                 raise
-            self.layers, self.blocks = [], []
+            self.layers = []
+            self.blocks = []
         if example is None:
             return
         if any(getattr(module, "layerdrop", 0) for module in model.modules()):
@@ -260,7 +261,9 @@ class ModelSplit(Splitter):
         self, model: torch.nn.Module, plan: LayerPlan, layout: StageLayout, device: torch.device
     ):
         """Replace the parameters and buffers of other ranks by placeholders."""
-        self.model, self.plan, self.layout = model, plan, layout
+        self.model = model
+        self.plan = plan
+        self.layout = layout
         self.weights, self.router = plan.weights(layout), RouterLoss(model)
         own = [name for call, name in enumerate(plan.calls) if layout.stage_of(call) in layout.own]
         self.layers = list(dict.fromkeys(own)) if plan.probe else plan.layers
@@ -360,10 +363,13 @@ class _WholeModel(Program):
     """Runs a model that is a single stage."""
 
     def __init__(self, split: ModelSplit):
-        self.layout, self.router, self._split = split.layout, split.router, split
+        self.layout = split.layout
+        self.router = split.router
+        self._split = split
 
     def run(self, stage: int, number: int, received: StageMessage, x: Any, rank: RankState) -> Any:
-        model, router = self._split.model, self._split.router
+        model = self._split.model
+        router = self._split.router
 
         def call(name: str, forward: Any, args: Any, kwargs: Any) -> Any:
             with rank.means.paused():
@@ -383,7 +389,9 @@ class _NamedLayers(Program):
     """Runs a language model's stages for one set of input names and options, at any shape."""
 
     def __init__(self, split: ModelSplit, flow: Dataflow, layout: StageLayout):
-        self.split, self.flow, self.layout = split, flow, layout
+        self.split = split
+        self.flow = flow
+        self.layout = layout
         self.router = split.router if flow.routers else None
         self.carried = [flow.carried(cut, layout.starts[-1]) for cut in layout.starts] + [[]]
         """The results that each stage receives."""
@@ -412,7 +420,10 @@ class _StagePass:
     def __init__(
         self, program: _NamedLayers, stage: int, received: StageMessage, x: Any, rank: RankState
     ):
-        self._program, self._flow, self._x, self._rank = program, program.flow, x, rank
+        self._program = program
+        self._flow = program.flow
+        self._x = x
+        self._rank = rank
         self._calls = program.layout.calls_of(stage, len(self._flow.calls))
         self._is_last, self._sent = stage == program.layout.last, program.carried[stage + 1]
         sources = program.carried[stage]
@@ -422,13 +433,15 @@ class _StagePass:
         self._results: list[Any] = list(received.note or ())
         """The return values of the calls so far, with a `TensorSpec` for each tensor."""
         self._fillers: dict[Any, torch.Tensor] = {}
-        self._position, self._is_inside = 0, False
+        self._position = 0
+        self._is_inside = False
         self._needs_graph = torch.is_grad_enabled()
         self._layers = {name: program.split.model.get_submodule(name) for name in self._flow.calls}
 
     def run(self, is_first: bool) -> Any:
         """Return the message for the next stage, or in the last stage the model's output."""
-        split, start = self._program.split, self._calls.start
+        split = self._program.split
+        start = self._calls.start
         model = split.model
         if is_first and self._is_last and self._needs_graph:
             skipped = (self._layers[name] for name in self._flow.calls[:start])

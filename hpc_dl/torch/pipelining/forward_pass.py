@@ -199,7 +199,8 @@ class ForwardPass:
             layers: the layers by name; none may contain another.
             device: the device on which the model runs.
         """
-        self.model, self._device = model, device
+        self.model = model
+        self._device = device
         self._fakes = GuardedFakes()
         self._handler: Handler | None = None
         self.elsewhere: dict[str, str] = {}
@@ -489,7 +490,8 @@ class ForwardPass:
             The tuple of tensors for the next stage, or the model's output in the last stage; and
             the argument for ``delivering`` during backward.
         """
-        position, calls = 0, stage.calls
+        position = 0
+        calls = stage.calls
         is_last = calls.stop == len(trace.calls)
         first = trace.calls[calls.start].layer if calls else ""
         delivered = Delivered(first, partial(reseed, calls.start))

@@ -35,7 +35,8 @@ _KEPT_BYTES = 2**28
 #: CPU ranks skip it beyond this size; on an accelerator it raises an error that can be caught.
 _HOST_BYTES = 2**30
 #: Relative tolerances in single and in half precision.
-_TOLERANCE, _HALF_TOLERANCE = 1e-3, 5e-2
+_TOLERANCE = 1e-3
+_HALF_TOLERANCE = 5e-2
 _AVERAGED = "it is averaged over the micro-batches, as in gradient accumulation"
 
 
@@ -58,7 +59,10 @@ class LossCheck:
         device: torch.device,
         microbatches: int,
     ):
-        self._model, self._forward, self._means, self._device = model, forward, means, device
+        self._model = model
+        self._forward = forward
+        self._means = means
+        self._device = device
         self._microbatches, self._count, self._storage = microbatches, min(microbatches, 2), device
         self._bytes = 0
         self._steps, self._warned = Counter[Any](), set[str]()

@@ -24,7 +24,8 @@ _PER_TOKEN = (
     *("position_ids", "token_type_ids", "seq_idx"),
 )
 #: Transformers' inputs that describe the sequences of a whole padding-free batch.
-_OFFSETS, LONGEST = ("cu_seq_lens_q", "cu_seq_lens_k"), ("max_length_q", "max_length_k")
+_OFFSETS = ("cu_seq_lens_q", "cu_seq_lens_k")
+LONGEST = ("max_length_q", "max_length_k")
 _FILLER_TOKENS = 4
 
 
@@ -106,16 +107,19 @@ def split(batch: Batch, count: int) -> tuple[list[Batch], list[int]]:
     """Return ``count`` micro-batches, and their numbers of samples; fillers have none."""
     samples = count_samples(batch)
     if samples < 2 or count == 1:
-        parts, sizes = [batch], [samples]
+        parts = [batch]
+        sizes = [samples]
     elif key := why_indivisible(batch):
         _warn_of_indivisible(key)
-        parts, sizes = [batch], [samples]
+        parts = [batch]
+        sizes = [samples]
     else:
         sizes = [len(range(i, samples, count)) for i in range(min(count, samples))]
         ends = zip(accumulate(sizes), sizes, strict=True)
         parts = [_rows(batch, slice(end - size, end), samples) for end, size in ends]
     if not samples:
-        parts, sizes = [], []
+        parts = []
+        sizes = []
     missing = count - len(parts)
     return parts + ([filler(batch)] * missing if missing else []), sizes + [0] * missing
 

@@ -94,7 +94,10 @@ class Cuts:
     """The layer calls at which a traced model can be split."""
 
     def __init__(self, forward: ForwardPass, trace: ForwardTrace, inputs: Inputs, spans: "Spans"):
-        self._forward, self._trace, self._inputs, self._spans = forward, trace, inputs, spans
+        self._forward = forward
+        self._trace = trace
+        self._inputs = inputs
+        self._spans = spans
 
     @cached_property
     def possible(self) -> list[int]:

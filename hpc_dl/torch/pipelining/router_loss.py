@@ -51,7 +51,9 @@ class RouterLoss:
         self._configs = list({id(config): config for config in configs}.values())
         self._choices: torch.Tensor | None = None
         self._sum: Callable[[torch.Tensor], torch.Tensor] | None = None
-        self._microbatches, self._replicas, self._is_counted = 1, 1, False
+        self._microbatches = 1
+        self._replicas = 1
+        self._is_counted = False
         self.is_counting = False
         """Whether the current pass only counts the choices."""
         self.weight = 1.0
@@ -72,8 +74,11 @@ class RouterLoss:
         Args:
             total: sums a tensor over the replicas.
         """
-        self._choices, self._sum, self._is_counted = None, total, False
-        self._microbatches, self._replicas = microbatches, replicas
+        self._choices = None
+        self._sum = total
+        self._is_counted = False
+        self._microbatches = microbatches
+        self._replicas = replicas
 
     def loss(self, sums: torch.Tensor, top_k: int) -> torch.Tensor:
         """Return a micro-batch's loss, scaled so that the average is the loss of the batch."""

@@ -88,11 +88,15 @@ class Pipeline:
             device: the device on which this rank computes.
             is_global: whether ``step`` and ``evaluate`` return the loss of all replicas' batches.
         """
-        module, layout = splitter.model, splitter.layout
+        module = splitter.model
+        layout = splitter.layout
         self.module = module
         """The model, holding only the parameters of this rank's stages."""
-        self.mesh, self.microbatches = layout.mesh, layout.microbatches
-        self._splitter, self._layout, self._device = splitter, layout, device
+        self.mesh = layout.mesh
+        self.microbatches = layout.microbatches
+        self._splitter = splitter
+        self._layout = layout
+        self._device = device
         self._is_global = is_global
         self._group = connect(self.mesh, device)
         is_host = device.type == "cpu" or self.mesh.pipeline_size == 1
@@ -257,7 +261,8 @@ class Pipeline:
         stages.refusal = stages.scaler_in_loss = None
         with naming_lost_ranks(self.mesh), streams.forked():
             yield program
-        refusal, scaler = stages.refusal, stages.scaler_in_loss
+        refusal = stages.refusal
+        scaler = stages.scaler_in_loss
         is_new = scaler is not None and not shares_overflows(scaler)
         ends = self._from_all((streams.is_used, is_new, refusal and (type(refusal), str(refusal))))
         if any(is_used for is_used, _, _ in ends):

@@ -82,7 +82,8 @@ class _Saved(NamedTuple):
         return [(None, x) for x in now if id(x) not in ids]
 
     def restore(self) -> None:
-        holder, contents = self.holder, self.contents
+        holder = self.holder
+        contents = self.contents
         if len(_contents(holder)) == len(contents) and not self.added():
             return
         if isinstance(holder, _Variable):
@@ -131,7 +132,8 @@ class ObjectSnapshot:
         large_bytes: int = 0,
     ):
         self.saved: dict[Any, _Saved] = {}
-        self._children, self._values = children, values
+        self._children = children
+        self._values = values
         self._free = large_bytes
         self._arrays: list[tuple[Any, Any, int]] = []
         self._uncopied: list[tuple[torch.Tensor, int]] = []

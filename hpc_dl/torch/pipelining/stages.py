@@ -35,7 +35,9 @@ class RandomStreams:
     """
 
     def __init__(self, device: torch.device, replica: int):
-        self._device, self._replica, self._seed = device, replica, 0
+        self._device = device
+        self._replica = replica
+        self._seed = 0
         self._seeded: list[torch.Tensor] = []
         self.is_used = False
         """Whether this rank has drawn random numbers in the current pass."""
@@ -136,8 +138,11 @@ class Stages:
         Raises:
             OptionError: the schedule does not support this model or number of micro-batches.
         """
-        model, layout = splitter.model, splitter.layout
-        self._layout, self._groups, self._device = layout, groups, device
+        model = splitter.model
+        layout = splitter.layout
+        self._layout = layout
+        self._groups = groups
+        self._device = device
         self._is_global = is_global
         means = BatchMeans(device, layout.mesh.data_size, is_global)
         check = LossCheck(model, splitter.forward, means, device, layout.microbatches)
@@ -189,12 +194,15 @@ class Stages:
         self, program: Program, batch: Microbatches, targets: list[Any], with_replicas: bool
     ) -> Iterator[None]:
         """Prepare a pass over some micro-batches, and free its state afterwards."""
-        mesh, means = self._layout.mesh, self.rank.means
+        mesh = self._layout.mesh
+        means = self.rank.means
         replicas = mesh.data_size if with_replicas else 1
         add = partial(allreduce, name="model.loss counts", op=Op.SUM, process_set=mesh.data)
         total = add if replicas > 1 else None
         inputs, self._weights = batch
-        self._program, self._inputs, self._targets = program, inputs, targets
+        self._program = program
+        self._inputs = inputs
+        self._targets = targets
         self.ties.begin()
         try:
             if (router := program.router) is not None:
@@ -208,7 +216,10 @@ class Stages:
             self.ties.end()
             self.fsdp.reshard()
         finally:
-            self._inputs, self._targets, self._loss_fn, self._scaler = [], [], own_loss, None
+            self._inputs = []
+            self._targets = []
+            self._loss_fn = own_loss
+            self._scaler = None
             program.end()
             means.begin(())
 
@@ -250,14 +261,16 @@ class Stages:
         Args:
             batch: the micro-batches of ``x``.
         """
-        layout, count = self._layout, self._layout.microbatches
+        layout = self._layout
+        count = self._layout.microbatches
         is_early = layout.schedule.stages_per_rank == 1 and self._device.type == "cpu"
         losses = self._losses = []
         numbers = torch.arange(count, device="cpu")
         # A script's loss function may weight the replicas itself, and they need not step together.
         with_replicas = self._is_global or loss_fn is own_loss
         with self._batch(program, batch, divide(target, count), with_replicas):
-            self._loss_fn, self._scaler = loss_fn, scaler
+            self._loss_fn = loss_fn
+            self._scaler = scaler
             self.rank.check.begin(loss_fn)
             self._transfers = Transfers(layout, self._groups, self._device, batch.inputs, is_early)
             for stage in self._stages:
@@ -305,7 +318,9 @@ class Stages:
         return loss if self._scaler is None else self._scaler.scale(loss)
 
     def _loss(self, number: int, received: StageMessage) -> torch.Tensor:
-        means, check, trace = self.rank.means, self.rank.check, self._program.trace
+        means = self.rank.means
+        check = self.rank.check
+        trace = self._program.trace
         with self._reweighting(self._layout.last, number):
             output = self._run(self._layout.last, number, received)
             if trace is not None:
@@ -400,7 +415,8 @@ class _StageModule(torch.nn.Module):
         self, compute: Callable[[torch.Tensor, int], torch.Tensor], weights: Sequence[torch.Tensor]
     ):
         super().__init__()
-        self._compute, self._weights = compute, weights
+        self._compute = compute
+        self._weights = weights
 
     def parameters(self, recurse: bool = True) -> Iterator[Any]:
         """Yield this stage's parameters, for schedules that defer the weight gradients."""

@@ -75,7 +75,10 @@ class TiedWeights:
         Raises:
             UnsupportedError: the copies are sharded differently, or the schedule is unsuitable.
         """
-        self._model, self._layout, self._group, self._is_fsdp = model, layout, group, is_fsdp
+        self._model = model
+        self._layout = layout
+        self._group = group
+        self._is_fsdp = is_fsdp
         rank = layout.mesh.pipeline_rank
         self._is_owner = rank == 0
         shared = [weight for weight in weights if len(weight.ranks(layout)) > 1]
@@ -158,7 +161,8 @@ class TiedWeights:
 
     def begin(self) -> None:
         """Send the owner's tied weights to the ranks that hold copies."""
-        self._sends, self._gradients = [], {}
+        self._sends = []
+        self._gradients = {}
         if (
             self._ties
             and self._is_owner
@@ -180,7 +184,8 @@ class TiedWeights:
         """Wait until the weights may be modified again."""
         for work, _ in self._sends:
             work.wait()
-        self._sends, self._gradients = [], {}
+        self._sends = []
+        self._gradients = {}
 
     def _trained(self) -> list[tuple[int, Weight, Any]]:
         return [(i, tie, x) for i, (tie, x) in enumerate(self.tensors()) if x.requires_grad]

@@ -40,12 +40,10 @@ class TracedModel(Splitter):
         device: torch.device,
     ):
         """Trace the model again, now that it has been split."""
-        self.model, self.forward, self.layout, self.weights = (
-            forward.model,
-            forward,
-            layout,
-            weights,
-        )
+        self.model = forward.model
+        self.forward = forward
+        self.layout = layout
+        self.weights = weights
         self._kind = device.type
         self.example = forward.retrace(example)
         self._programs = {self._key(example.given): _TracedStages(forward, self.example, layout)}
@@ -92,8 +90,10 @@ class _TracedStages(Program):
     """Runs the stages for micro-batches of one shape."""
 
     def __init__(self, forward: ForwardPass, trace: ForwardTrace, layout: StageLayout):
-        self.layout, self.trace = layout, trace
-        self._forward, self._trace = forward, trace
+        self.layout = layout
+        self.trace = trace
+        self._forward = forward
+        self._trace = trace
         self._own = {
             stage: Stage.of(trace, layout.calls_of(stage, len(trace.calls)), layout.starts)
             for stage in layout.own
@@ -130,8 +130,10 @@ class _Chain(Program):
     """Runs each stage's members of an ``nn.Sequential``, without traces or fake tensors."""
 
     def __init__(self, forward: ForwardPass, trace: ForwardTrace, layout: StageLayout):
-        self.layout, self.trace = layout, trace
-        self._forward, self._trace = forward, trace
+        self.layout = layout
+        self.trace = trace
+        self._forward = forward
+        self._trace = trace
         names = list(forward.model._modules)
         self._bounds = [0, *(names.index(trace.layers[cut]) for cut in layout.starts[1:]), None]
 

@@ -13,7 +13,8 @@ from torch.utils.weak import WeakIdKeyDictionary
 #: Losses whose mean is taken over the labels that are not ignored, weighted by class.
 LABEL_LOSSES = (torch.nn.functional.cross_entropy, torch.nn.functional.nll_loss)
 #: Values of ``TensorSource.leaf`` for tensors that a later stage can neither receive nor recompute.
-ESCAPED, RANDOM = -1, -2
+ESCAPED = -1
+RANDOM = -2
 _RANDOM_WORDS = ("rand", "bernoulli", "multinomial", "dropout", "gumbel", "normal_", "uniform_")
 _IN_PLACE = ("__setitem__", "__iadd__", "__isub__", "__imul__", "__iand__", "__ior__", "__ixor__")
 
@@ -57,7 +58,8 @@ class DataFlow(TorchFunctionMode):
     def inside(self, call: int, arguments: Any) -> Iterator[None]:
         """Attribute the operations in this context to a call of a layer."""
         self._arguments = {id(x) for x in tensors_of(arguments)}
-        self._call, self._is_inside = call, True
+        self._call = call
+        self._is_inside = True
         try:
             yield
         finally:
@@ -187,7 +189,9 @@ class ParameterUses(TorchFunctionMode):
         super().__init__()
         self.found: dict[str, set[int]] = {}
         """For each parameter, the number of layer calls before each of its uses."""
-        self._names, self._count_calls, self._is_paused = names, count_calls, False
+        self._names = names
+        self._count_calls = count_calls
+        self._is_paused = False
 
     @contextmanager
     def paused(self) -> Iterator[None]:

@@ -68,7 +68,8 @@ class _Sent(torch.autograd.Function):
 
     @staticmethod
     def forward(ctx: Any, x: torch.Tensor, gradients: Gradients, index: int) -> torch.Tensor:
-        ctx.gradients, ctx.index = gradients, index
+        ctx.gradients = gradients
+        ctx.index = index
         return torch.zeros(1, device=x.device)
 
     @staticmethod
@@ -87,7 +88,8 @@ class _Received(torch.autograd.Function):
         gradients: Gradients,
         wanted: Any,
     ) -> Any:
-        ctx.gradients, ctx.wanted = gradients, wanted
+        ctx.gradients = gradients
+        ctx.wanted = wanted
         ctx.mark_non_differentiable(*(x for i, x in enumerate(tensors) if i not in wanted))
         return tuple(tensors)
 
@@ -123,7 +125,9 @@ class Transfers:
         inputs: Sequence[Any],
         is_early: bool = False,
     ):
-        self._layout, self._groups, self._device = layout, groups, device
+        self._layout = layout
+        self._groups = groups
+        self._device = device
         self._is_early = is_early
         self._leaders: list[int] = []
         """For each micro-batch, the first of the consecutive ones that have its shapes."""

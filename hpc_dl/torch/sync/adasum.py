@@ -29,8 +29,11 @@ class AdasumReduction:
             MismatchError: On all ranks, if names, shapes or dtypes differ.
         """
         check_size(group.comm.size)
-        self._named, self._group, self._compressor = named, group, compressor
-        self._steps, self._bytes = 0, 0
+        self._named = named
+        self._group = group
+        self._compressor = compressor
+        self._steps = 0
+        self._bytes = 0
         self._trained: set[torch.Tensor] = set()
         """Parameters that have ever required gradients; momentum may still move them."""
         check_parameters(group, describe(named))

@@ -34,8 +34,10 @@ class ChunkHooks:
                 set those parameters' gradients to None.
             on_gradient: Called for each gradient, before ``send``.
         """
-        self._parameters, self._chunks = parameters, chunks
-        self._send, self._on_gradient = send, on_gradient
+        self._parameters = parameters
+        self._chunks = chunks
+        self._send = send
+        self._on_gradient = on_gradient
         self._missing = [set(chunk) for chunk in chunks]
         self.sent = 0
         """The number of chunks sent so far."""

@@ -51,7 +51,8 @@ def _patch_output_graph(module: ModuleType) -> None:
         try:
             split_backend = _split_backend(self, graph)
         except Exception as error:  # The graph is indivisible, or torch lacks something.
-            split_backend, failure = None, error
+            split_backend = None
+            failure = error
         if split_backend is not None:
             backend, self.compiler_fn = self.compiler_fn, split_backend
             context = vars(self.tracing_context)

@@ -154,7 +154,8 @@ class UnfusedReduction(GradientReduction):
         self._named, self._group, self._op = list(named), group, op
         self._names = {p: name for name, p in named}
         self._label = group.name("gradients", None)
-        self._compressor, self._sparse_as_dense = compressor, sparse_as_dense
+        self._compressor = compressor
+        self._sparse_as_dense = sparse_as_dense
         self._steps = 0
         self.observers = []
         self._unfused = Traffic(0, 0, 0.0)

@@ -23,7 +23,8 @@ class SampleWeights:
 
     def __init__(self, process_set: ProcessSet):
         """Give all ranks the same weight until ``count`` is called."""
-        self._process_set, self._name = process_set, ""
+        self._process_set = process_set
+        self._name = ""
         self._since: tuple[int, int] | None = None
         """The join count and generation since which all ranks have known the same mean."""
         self._own = self._mean = 0.0
@@ -83,7 +84,8 @@ class SampleWeights:
         if self._work is None:
             group = self._process_set.group()
             if self._since != (since := (group.joins, group.generation)):
-                self._since, self._mean = since, 0.0
+                self._since = since
+                self._mean = 0.0
                 self._name = group.name("samples", None)
             self._result[:] = self._own, self._own**2, 1
             # Not the sum: after a rank failure, some ranks learn the new divisor sooner than
@@ -102,7 +104,8 @@ class SampleWeights:
         if self._work is not None:
             mean = self._new_mean()
             _multiply([p for p in parameters if p.grad is not None], self._mean / mean)
-            self._mean, self._is_counted = mean, False
+            self._mean = mean
+            self._is_counted = False
             self._check_collectives()
             self.forget()
 

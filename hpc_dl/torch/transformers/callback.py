@@ -164,9 +164,11 @@ class CheckpointCallback(TrainerCallback):
             folder = checkpoint_folder(trainer).parent  # Each trial of a search has its own.
             is_finished = state.global_step >= state.max_steps
             check_stage(folder, trainer.model, [state.max_steps], state.global_step, is_finished)
-        self._trainer, self._reason = trainer, None
+        self._trainer = trainer
+        self._reason = None
         self._is_stopping = self._is_save_deferred = self._is_save_requested = False
-        self._save_strategy, self._scheduled_save = args.save_strategy, state.global_step
+        self._save_strategy = args.save_strategy
+        self._scheduled_save = state.global_step
         self._resumption = Resumption(trainer, checkpoint)
         self._release_trainer()  # An exception may have ended the previous call.
         if not self._is_rewinding:  # Otherwise, a stop signal may be pending.

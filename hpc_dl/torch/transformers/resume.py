@@ -69,7 +69,9 @@ class Resumption:
     """
 
     def __init__(self, trainer: Any, checkpoint: str | None):
-        self._trainer, self._args, self._state = trainer, trainer.args, trainer.state
+        self._trainer = trainer
+        self._args = trainer.args
+        self._state = trainer.state
         self._loader = trainer.callback_handler.train_dataloader
         self._length = len(self._loader) if has_length(self._loader) else None
         accumulation = self._args.gradient_accumulation_steps
@@ -77,7 +79,8 @@ class Resumption:
         self._position = DataPosition(batching=batching)
         self._saved: DataPosition | None = None
         """The loaded position, until the first epoch starts from it."""
-        self._first_step, self._has_begun = self._state.global_step, False
+        self._first_step = self._state.global_step
+        self._has_begun = False
         self._rng_after_step: Any = None
         self._loader_uses_rng = self._is_finished = self._resumed_within_epoch = False
         self._checkpoint, self._warned = checkpoint, set[str]()
@@ -105,7 +108,8 @@ class Resumption:
         if saved is None:
             self._record_start()
             return
-        self._position.rng, self._position.samplers = saved.rng, saved.samplers
+        self._position.rng = saved.rng
+        self._position.samplers = saved.samplers
         if saved.samplers is not None:
             set_sampler_states(self._loader, saved.samplers)
         if saved.rng is not None:  # The Trainer loads the checkpoint's RNG state after skipping.
@@ -156,7 +160,8 @@ class Resumption:
 
     def save(self, checkpoint: Path) -> None:
         """Add this rank's position to a checkpoint that the Trainer has just written."""
-        position, inexact = self._position, []
+        position = self._position
+        inexact = []
         if self.is_last_batch:
             position = replace(position, epoch=position.epoch + 1, batches=0)
             inexact.append("the checkpoint was saved before its epoch's on_epoch_end hooks ran")
@@ -227,7 +232,8 @@ class Resumption:
 
     def _trainers_position(self) -> tuple[int, int]:
         """Return the epoch and the batch that the Trainer derives from the step count."""
-        step, accumulation = self._state.global_step, self._args.gradient_accumulation_steps
+        step = self._state.global_step
+        accumulation = self._args.gradient_accumulation_steps
         if self._length is None:
             return 0, step * accumulation
         epoch, steps = divmod(step, max(1, -(-self._length // accumulation)))

@@ -181,7 +181,8 @@ def _blocks(p: torch.Tensor, shards: Sequence[RowShard]) -> Iterator[ShardBlock]
 
 def copy_all(targets: Sequence[torch.Tensor], sources: Sequence[torch.Tensor]) -> None:
     """Copy tensors: the dense ones with one fused kernel, the strided ones with one kernel each."""
-    dense_targets, dense_sources = [], []
+    dense_targets = []
+    dense_sources = []
     for target, source in zip(targets, sources, strict=True):
         # A single pair with different strides would make torch copy the whole list one by one.
         if target.stride() == source.stride():
@@ -202,7 +203,8 @@ class DeviceGather:
         Args:
             layout: Its parameters are views of the weights, with version counters of their own.
         """
-        self._comm, self._layout = comm, layout
+        self._comm = comm
+        self._layout = layout
         own = layout.blocks_of(comm.rank)
         self._sent = [block.of(block.parameter) for block in own]
         self._sent_to = [block.geometry(layout.chunk) for block in own]
@@ -211,7 +213,8 @@ class DeviceGather:
 
     def __call__(self) -> None:
         """Overwrite the shards of the other ranks. Collective: every rank must call it."""
-        chunk, rank = self._layout.chunk, self._comm.rank
+        chunk = self._layout.chunk
+        rank = self._comm.rank
         flat = self._received[0].new_empty(self._layout.numel)
         copy_all([flat.as_strided(*place) for place in self._sent_to], self._sent)
         self._comm.allgather_into(flat, flat[rank * chunk : (rank + 1) * chunk])

@@ -64,7 +64,8 @@ def plan_buckets(
         capacity: The maximum size of a bucket in bytes, unless a row is longer.
     """
     filled: list[tuple[list[ParameterRows], list[torch.Tensor]]] = []
-    kind, nbytes = None, 0
+    kind = None
+    nbytes = 0
     for p in parameters:
         size = p.numel() * sent[p].itemsize
         count = math.ceil(size / capacity)

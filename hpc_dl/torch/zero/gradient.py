@@ -224,7 +224,9 @@ class VisibleGradients(dict[torch.Tensor, ShardedGradient]):
         self._is_double = any(p.dtype in (torch.float64, torch.complex128) for p in parameters)
         self.is_pending = False
         """Whether the proxies stand for gradients whose reduction has not finished."""
-        self._sharded, self._group, self._label = sharded, group, label
+        self._sharded = sharded
+        self._group = group
+        self._label = label
         sharded.visible.append(self)
         self._joined = JoinedStep(lambda _: self._join_norms())
         group.register(f"{label}.norms", self._joined)

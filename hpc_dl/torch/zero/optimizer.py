@@ -424,7 +424,8 @@ class ShardedOptimizer(torch.optim.Optimizer):
 
     def _load_locally(self, extras: State, casts: bool) -> None:
         """Pass this rank's shard of a loaded state through the user's ``load_state_dict``."""
-        state, groups = self.state, self.param_groups
+        state = self.state
+        groups = self.param_groups
         exact = dict(state)
         self._sharded.use_shards()
         try:
@@ -432,7 +433,8 @@ class ShardedOptimizer(torch.optim.Optimizer):
             results, options = dict(self.state), self.group_options()
         finally:
             # torch has replaced both; schedulers and the shards refer to the old ones.
-            self.state, self.param_groups = state, groups
+            self.state = state
+            self.param_groups = groups
             self._sharded.use_full_parameters()
         self.load_group_options(options)
         state.clear()
@@ -583,7 +585,8 @@ class CachedChunks:
                         whole[key] = value  # such as the number of steps
                     elif value.data_ptr() != kept[rows].data_ptr():
                         kept[rows] = value
-        self._groups, self._cut = [], []
+        self._groups = []
+        self._cut = []
 
 
 def _cut(shape: torch.Size) -> Iterator[slice]:

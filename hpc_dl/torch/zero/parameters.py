@@ -356,7 +356,9 @@ class ShardedParameters:
         return enumerate(chain.from_iterable(self.wholes))
 
     # Released names.
-    show_pieces, show_wholes, show_gradients = use_shards, use_full_parameters, attach_gradients
+    show_pieces = use_shards
+    show_wholes = use_full_parameters
+    show_gradients = attach_gradients
     keeps_rows_only = renamed_attribute("shards_gradients")
 
 

@@ -142,7 +142,9 @@ class DeviceExchange:
             before: A factor on the gradients of each rank.
             after: A factor on their sum.
         """
-        self._sharded, self._before, self._after = sharded, before, after
+        self._sharded = sharded
+        self._before = before
+        self._after = after
         self._comm: Any = sharded.group.comm
         self._buckets: list[DeviceBucket] = []
         self._buffers: list[_Buffers] = []
@@ -174,9 +176,11 @@ class DeviceExchange:
         return DeviceBucket(tuple(parameters), dtype, layout, is_scattered=False)
 
     def _place(self, bucket: DeviceBucket, slot: torch.Tensor) -> _Buffers:
-        layout, pieces = bucket.layout, self._sharded.pieces
+        layout = bucket.layout
+        pieces = self._sharded.pieces
         flat = slot[: bucket.nbytes].view(bucket.dtype)
-        wholes, places = {}, []
+        wholes = {}
+        places = []
         for block in layout.blocks:
             view = block.within(flat, layout.chunk)
             if block.is_whole and view.stride() == block.parameter.stride():
@@ -211,7 +215,8 @@ class DeviceExchange:
         # Autograd gives a gradient the strides of its parameter, so one kernel copies these.
         if keys := [key for key in buffers.wholes if key in by_id]:
             torch._foreach_copy_([buffers.wholes[k] for k in keys], [by_id[k] for k in keys])
-        targets, sources = [], []
+        targets = []
+        sources = []
         for block, view in buffers.places:
             if (gradient := by_id.get(id(block.parameter))) is not None:
                 targets.append(view)
@@ -300,7 +305,9 @@ class InPlaceExchange:
             before: A factor on the gradients of each rank.
             after: A factor on their sum.
         """
-        self._sharded, self._before, self._after = sharded, before, after
+        self._sharded = sharded
+        self._before = before
+        self._after = after
         self._comm = sharded.group.comm
         self._shards = cast(HostShards, next(iter(sharded.weights.shards.values())))
         self._totals = sharded.shared_gradients  # Later exchanges reuse them.
@@ -312,7 +319,8 @@ class InPlaceExchange:
         """Lay out buckets without splitting parameters; see ``BucketExchange``."""
         rows = self._sharded.rows
         self._allocate([(p, s) for p in sent for s in rows[p] if (p, s.rank) not in self._totals])
-        buckets, self._chunks = [], []
+        buckets = []
+        self._chunks = []
         for parameters in map(tuple, filled(sent, lambda p: p.nbytes, FULL_BYTES)):
             shards = sorted(((p, s) for p in parameters for s in rows[p]), key=lambda x: x[1].rank)
             self._chunks.append([chunk for p, shard in shards for chunk in self._cut(p, shard)])
@@ -411,7 +419,9 @@ class BufferedExchange:
             before: A factor on the gradients of each rank.
             after: A factor on their sum.
         """
-        self._sharded, self._before, self._after = sharded, before, after
+        self._sharded = sharded
+        self._before = before
+        self._after = after
         self._comm = sharded.group.comm
         self._rings: dict[torch.device, BufferRing] = {}
         self._placed: list[PlacedBucket] = []

@@ -88,9 +88,12 @@ class ShardedReduction(GradientReduction):
         self._names = {p: name for name, p in named}
         self._unfused = UnfusedReduction(named, group, options.op)
         """Reduces the gradients that backward adds after the buckets have been reduced."""
-        self._label, self._steps = self._unfused.label, 0
+        self._label = self._unfused.label
+        self._steps = 0
         self.observers = self._unfused.observers
-        self._options, self._sharded, self._agreement = options, sharded, sharded.agreement
+        self._options = options
+        self._sharded = sharded
+        self._agreement = sharded.agreement
         self._order = [p for _, p in reversed(named) if p.numel()]
         """The expected order in which backward completes the gradients."""
         self._buckets: Sequence[ScheduledBucket] = ()
@@ -105,7 +108,9 @@ class ShardedReduction(GradientReduction):
         self._overlap = self._has_order = False
         self._flags_differed = False
         """Whether the ranks had gradients for different parameters in the last pass."""
-        self._plans, self._waited, self._rates = 0, 0.0, ""
+        self._plans = 0
+        self._waited = 0.0
+        self._rates = ""
         self._visible = VisibleGradients(self._order, sharded, group, self._label)
         """The proxies that scripts find in ``p.grad``."""
         self._joined = [self._register("flags", lambda _: self._exchange_flags(present=()))]
@@ -143,7 +148,8 @@ class ShardedReduction(GradientReduction):
             return
         self._sharded.weights.check_places(self._sharded.names)
         self._plans += 1
-        policy, sent = self._options.policy, {}
+        policy = self._options.policy
+        sent = {}
         check_parameters(self._group, describe([x for x in self._named if x[1].requires_grad]))
         for name, p in self._named:
             wire = policy.wire_format(*described(name, p)).dtype
@@ -180,7 +186,8 @@ class ShardedReduction(GradientReduction):
         """Record gradients that backward has completed, and send the buckets that are full."""
         if not self._complete:
             self._begin()
-        complete, missing = self._complete, self._missing
+        complete = self._complete
+        missing = self._missing
         for p in parameters:
             if id(p) in complete:
                 raise UnsupportedError(

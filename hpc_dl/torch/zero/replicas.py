@@ -68,7 +68,8 @@ class ElasticParameters(ShardedParameters):
         return self._replicas.ranks
 
     def _cut(self, rows: Mapping[torch.Tensor, Sequence[RowShard]]) -> None:
-        parts, self._shards = self._replicas.parts, None
+        parts = self._replicas.parts
+        self._shards = None
         for p, everyone in rows.items():
             self._held[p] = {part.rank: cut(p, part) for part in everyone if part.rank in parts}
             if parts and parts[0] in self._held[p]:

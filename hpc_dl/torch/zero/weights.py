@@ -91,7 +91,8 @@ class WeightBuffer:
         sizes = {p: (p.nbytes, p.shape[0] if p.ndim and p.numel() else 1) for p in rows}
         layout = lay_out(sizes, rows, ranks)
         self._buffer, self._ranges = shards.allocate(layout.nbytes), layout.ranges
-        self._places, weights = layout.places, {}
+        self._places = layout.places
+        weights = {}
         for p, place in layout.places.items():
             # On the host each parameter gets its own storage, since torch.save writes entire
             # storages.
@@ -161,7 +162,8 @@ class Weights:
         Args:
             label: The name of the collectives, which must be the same on all ranks.
         """
-        self._group, self._label = group, label
+        self._group = group
+        self._label = label
         self.shards: dict[torch.device, GatheredBuffers] = {}
         """The collectives for each device."""
         self._buffers: list[WeightBuffer] = []
@@ -246,7 +248,8 @@ class Weights:
             else:
                 self.gather_all()
 
-        self._started, self._unawaited = {}, {}
+        self._started = {}
+        self._unawaited = {}
         try:
             if not self.in_background:
                 with clock.reducing():
@@ -266,7 +269,8 @@ class Weights:
             self.agreement.settle()
             buffer.gather()
 
-        self._started, self._unawaited = {}, {}
+        self._started = {}
+        self._unawaited = {}
         for number, buffer in enumerate(self._buffers):
             call = CallSignature("gather", f"{self._label}.weights.{number}")
             self._started[number] = self.agreement.start(call, partial(gather, buffer))
@@ -305,7 +309,8 @@ class Weights:
         """The all-gathers that the caller has not waited for; each stream has to wait itself."""
         if not self._started:
             return {}
-        stream, device = None, self.agreement.device
+        stream = None
+        device = self.agreement.device
         if device is not None:
             stream = torch.get_device_module(device).current_stream(device)
         if stream not in self._unawaited:

@@ -36,7 +36,8 @@ from hpc_dl.data.packing.values import array_header, naming_memory_errors, too_l
 from hpc_dl.errors import DataError, HpcDlError
 
 _NETCDF = (".nc", ".nc4", ".cdf", ".netcdf")
-_ZARR_ARRAY, _ZARR = ".zarray", "zarr.json"
+_ZARR_ARRAY = ".zarray"
+_ZARR = "zarr.json"
 _PICKLED = "it holds pickled Python objects, which can run code when loaded"
 
 
@@ -222,7 +223,8 @@ def _add_netcdf(contents: FileArrays, path: str, stack: ExitStack) -> None:
             name, chunks = f"{group.path}/{key}".lstrip("/"), each.chunking()
             variable_length = each.dtype is str or isinstance(each.datatype, netcdf.VLType)
             dtype = np.dtype(object if variable_length else each.dtype)
-            shape, read = each.shape, each.__getitem__
+            shape = each.shape
+            read = each.__getitem__
             if dtype == "S1" and shape:  # the last axis has the characters of a string
                 shape, dtype = shape[:-1], np.dtype(f"S{max(1, shape[-1])}")
                 read = partial(_joined_characters, read, dtype)
@@ -515,7 +517,8 @@ def find_groups(files: Sequence[str], options: PackOptions) -> tuple[list[Sample
             f"there are both .npy and .npz files, such as {single[0]} and {others[0]}; pass a "
             "directory with one kind, or one file"
         )
-    mode, groups = options.samples, []
+    mode = options.samples
+    groups = []
     if single and (columns := _column_folders(single)):
         mode, groups = mode or "files", _paired(columns, options)
     elif single:
@@ -628,7 +631,8 @@ log = logging.getLogger("hpc_dl")
 #: Bytes that are read at once, and the most that are read to decompress each chunk only once.
 _BLOCK, _LARGEST_BLOCK = 1 << 24, 1 << 28
 #: Rows that are read at once if their size is unknown, and the bytes assumed for a Python object.
-_RAGGED_ROWS, _OBJECT = 256, 64
+_RAGGED_ROWS = 256
+_OBJECT = 64
 
 
 class ColumnSource(NamedTuple):
@@ -783,7 +787,8 @@ class _Columns:
         self.found: dict[str, Found] = {}
         self.units: dict[str, str] = {}
         self._first: dict[str, Stored] = {}
-        self._options, self._whole = options, whole
+        self._options = options
+        self._whole = whole
         self._types = named_types([*options.column, *options.label])
         self._warned: set[str] = set()
 
@@ -791,7 +796,8 @@ class _Columns:
         self, group: SampleArrays, arrays: Mapping[str, Stored]
     ) -> tuple[dict[str, ColumnSource], int]:
         """Add the columns of a group. Returns where they are, and the size of a sample."""
-        selections, size = {}, 0
+        selections = {}
+        size = 0
         for variable, stored in arrays.items():
             fields = {variable: None} if self._whole else _column_names(variable, stored, group)
             for name, field in fields.items():

@@ -377,7 +377,8 @@ def _encoding(path: str, options: PackOptions) -> tuple[str, int]:
         if given != "utf-8":
             return given, 0
         # The first non-ASCII character decides. A later error in UTF-8 means a damaged file.
-        line, unbroken = 1, 0
+        line = 1
+        unbroken = 0
         while head and head.isascii() and b"\0" not in head:
             # This may read the whole file, so an endless line must be refused here.
             if b"\n" in head or b"\r" in head:

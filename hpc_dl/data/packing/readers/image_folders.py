@@ -54,7 +54,8 @@ from hpc_dl.errors import DataError, OptionError
 log = logging.getLogger("hpc_dl")
 
 #: Names of two directories that hold the same files, as images and as masks.
-_IMAGES, _MASKS = ("images", "imgs", "image", "img"), ("masks", "mask", "annotations", "labels")
+_IMAGES = ("images", "imgs", "image", "img")
+_MASKS = ("masks", "mask", "annotations", "labels")
 #: What may follow the name of an image in the name of its mask. CamVid uses ``_L``.
 _MASK_SUFFIXES = ("", "_mask", "_L")
 #: Directories that probably hold masks. ``mask`` is not among them, as it is also a class.
@@ -219,7 +220,9 @@ class _Layout:
     """Interprets the directories of a source as splits, classes and masks."""
 
     def __init__(self, tree: DirectoryTree, medium: Medium, options: PackOptions):
-        self._tree, self._medium, self._options = tree, medium, options
+        self._tree = tree
+        self._medium = medium
+        self._options = options
         self.classes: tuple[str, ...] = ()
         self.masked = False
         self.splits: list[tuple[str, Path, list[Entry]]] = []
@@ -235,7 +238,8 @@ class _Layout:
         if self._medium == IMAGE and not self.masked:
             for _, folder, entries in self.splits:
                 if paired := _with_adjacent_masks(folder, entries):
-                    entries[:], self.masked = paired, True
+                    entries[:] = paired
+                    self.masked = True
                 else:
                     _warn_of_masks(folder, entries)
         if self._options.masks is not None and not self.masked:
@@ -399,7 +403,8 @@ def _with_adjacent_masks(folder: Path, entries: Sequence[Entry]) -> list[Entry]:
     """
     if not any("mask" in entry.path for entry in entries):
         return []
-    masks, images = {}, []
+    masks = {}
+    images = []
     for entry in entries:
         stem = os.path.splitext(entry.path)[0]
         if "/masks/" in stem or re.search(r"_mask(_\d+)?$", stem):

@@ -105,7 +105,8 @@ def parse_line(line: str, where: str) -> dict[str, Any] | Skipped | None:
 
 def _load(span: Span) -> list[Any]:
     """Return the items of a top-level array, or else the values that follow each other."""
-    pieces, size = [], 0
+    pieces = []
+    size = 0
     decoder, values, at = json.JSONDecoder(strict=False), [], 0
     try:
         for piece, _ in read_span(span, by_line=False):
@@ -246,7 +247,8 @@ def read_json(files: Sequence[str], options: PackOptions, workers: Workers) -> T
         for name, values in scan.values.items():
             if len(known := whole.values.setdefault(name, set())) <= MOST_CLASSES:
                 known |= values
-        scans[number], scan.values = scan, {}
+        scans[number] = scan
+        scan.values = {}
     chunks, lines = [], dict[str, int]()
     for number, group in enumerate(groups):
         whole.broken = whole.broken or scans[number].broken

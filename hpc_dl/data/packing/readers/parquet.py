@@ -84,7 +84,8 @@ def _open(path: str) -> Iterator[Any]:
 
 def _row_groups(path: str, file: Any, options: PackOptions) -> list[RowGroup]:
     """Return the row groups with rows. The total in a file's footer is not always right."""
-    groups, before = [], 0
+    groups = []
+    before = 0
     for number in range(file.num_row_groups):
         group = file.metadata.row_group(number)
         size = sum(group.column(n).total_compressed_size for n in range(group.num_columns))
