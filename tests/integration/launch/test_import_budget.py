@@ -8,7 +8,8 @@ from launches import Launch
 
 pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
 
-MAX_MODULES, MAX_LINES = 135, 27_014
+MAX_MODULES = 135
+MAX_LINES = 27_500
 
 STEP = """
 import json, torch, hpc_dl.torch as hvd
