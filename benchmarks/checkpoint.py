@@ -148,7 +148,7 @@ def rank_main(options: argparse.Namespace) -> None:
 
     torch.set_num_threads(options.threads)
     hvd.init("mpi")
-    folder = Path(options.folder)
+    folder = Path(options.folder).resolve()  # A file:// URL needs an absolute path.
     dist.init_process_group(
         "gloo", init_method=f"file://{folder / 'store'}", rank=hvd.rank(), world_size=hvd.size()
     )
