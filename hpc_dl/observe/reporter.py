@@ -38,7 +38,8 @@ class Reporter:
     """Receives one rank's reports. Rank 0 records them, and every rank writes heartbeats.
 
     No method waits for another rank. Only the first report waits for the file system, and one that
-    goes back to an earlier step, because these read the earlier records.
+    goes back to an earlier step, because these read the earlier records. So does that of the last
+    step, after which the script may read the file.
     """
 
     def __init__(self, folder: Path | None, rank: int, size: int, begin: float | None = None):
@@ -133,7 +134,7 @@ class Reporter:
                 None if epoch is None else _count("epoch", epoch),
                 show,
             )
-        if is_first:
+        if is_first or (self.recorder is not None and self.recorder.is_at_end):
             write_queue.flush()
 
     def close(self, complete: bool) -> None:
@@ -245,6 +246,11 @@ class ReportRecorder:
             title = "" if epoch is None else f"epoch {epoch}  "
             title += f"step {step}" if steps is None else f"step {step}/{steps}"
             self._progress.show(title, step, steps, self._left(), lambda: _numbers(values))
+
+    @property
+    def is_at_end(self) -> bool:
+        """Whether the latest step is the last one that the script has announced."""
+        return self._step == self._steps
 
     def _speed(self) -> float | None:
         """Return the steps/s, excluding the first step, or None before the second step."""

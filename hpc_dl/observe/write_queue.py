@@ -2,13 +2,16 @@
 
 The writes run in order, on a thread that ends whenever the queue is empty. It is not a daemon, so
 Python waits for it at exit, even in a child of ``multiprocessing`` that skips the exit handlers.
+
+Callers hold no lock that another thread needs: a signal handler may interrupt them anywhere and
+wait for a save, whose thread flushes the queue.
 """
 
 import logging
 import os
 import threading
 from collections import OrderedDict
-from collections.abc import Callable, Hashable
+from collections.abc import Callable
 from contextlib import suppress
 
 log = logging.getLogger("hpc_dl")
@@ -27,13 +30,11 @@ class WriteQueue:
 
     def reset(self) -> None:
         """Forget all writes. A forked child must leave them to its parent."""
-        self._changed = threading.Condition()
-        self._pending = OrderedDict[Hashable, Callable[[], object]]()
-        self._taken = 0
-        self._completed = 0
-        self._is_running = False
+        # Its operations are atomic, because no key is hashed or compared by Python code.
+        self._pending = OrderedDict[object, Callable[[], object]]()
+        self._writing = threading.Lock()
 
-    def submit(self, call: Callable[[], object], key: Hashable = None) -> None:
+    def submit(self, call: Callable[[], object], key: str | os.PathLike[str] | None = None) -> None:
         """Queue a write. It should handle disk errors itself; any exception is logged.
 
         Args:
@@ -41,32 +42,34 @@ class WriteQueue:
             key: Identifies a file that is replaced as a whole. A pending write with the same key is
                 superseded, so that a slow file system builds up no backlog of heartbeats.
         """
-        with self._changed:
-            self._wait_until(lambda: key in self._pending or len(self._pending) < MAX_PENDING)
-            self._pending[object() if key is None else key] = call
-            self._start()
+        name = object() if key is None else os.fspath(key)
+        if len(self._pending) >= MAX_PENDING and name not in self._pending:
+            self.flush()
+        self._pending[name] = call
+        self._start()
 
     def flush(self) -> None:
         """Wait for the writes that were submitted before this call. Any thread may call it."""
-        with self._changed:
-            last = self._taken + len(self._pending)
-            self._wait_until(lambda: self._completed >= last)
-
-    def _wait_until(self, condition: Callable[[], bool]) -> None:
-        if condition():
+        if not self._pending and not self._writing.locked():
             return
-        self._start()  # A signal handler's exception may have cut `submit` short.
-        if not self._changed.wait_for(condition, WARN_AFTER):
+        done = threading.Lock()  # An `Event` has a lock that its waiter holds briefly.
+        done.acquire()
+        self._pending[object()] = done.release
+        self._start()
+        self._wait(done)
+
+    def _wait(self, done: threading.Lock) -> None:
+        if not done.acquire(timeout=WARN_AFTER):
             log.warning(
                 "still waiting after %.0f s for metrics and heartbeats to be written; check that "
                 "the disk of the run directory and its server are responding",
                 WARN_AFTER,
             )
-            self._changed.wait_for(condition)
+            done.acquire()
 
     def _start(self) -> None:
         """Have the pending writes made: on a thread if possible, and otherwise at once."""
-        if self._is_running:
+        if self._writing.locked():
             return
         # In an exit handler, Python has already waited for its threads.
         if threading.main_thread().is_alive():
@@ -76,26 +79,15 @@ class WriteQueue:
         self._run()
 
     def _run(self) -> None:
-        with self._changed:
-            if self._is_running:
-                return
-            self._is_running = True
-        while (write := self._next()) is not None:
+        # A write that arrives just before the release starts no thread, so look again after it.
+        while self._pending and self._writing.acquire(blocking=False):
             try:
-                write()
+                while self._pending:
+                    self._pending.popitem(last=False)[1]()
             except BaseException:  # Even an audit hook's SystemExit must not strand the others.
                 log.exception("a write to the run directory has failed")
-
-    def _next(self) -> Callable[[], object] | None:
-        """Count the previous write as complete, and take the next one, if there is one."""
-        with self._changed:
-            self._completed = self._taken
-            self._changed.notify_all()
-            if not self._pending:
-                self._is_running = False
-                return None
-            self._taken += 1
-            return self._pending.popitem(last=False)[1]
+            finally:
+                self._writing.release()
 
 
 #: The queue of this process.

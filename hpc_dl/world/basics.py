@@ -67,6 +67,9 @@ def shutdown() -> None:
         if sys.exc_info()[0] is None:
             current().finish()
         registry.forget_all(current())
+    # The script may go on to read its metrics, or leave with `os._exit`.
+    if (writes := sys.modules.get("hpc_dl.observe.write_queue")) is not None:
+        writes.write_queue.flush()
     state.shutdown()
 
 

@@ -35,8 +35,9 @@ def report(
     appear in ``hpc-dl top``, ``status``, ``report`` and ``sweep report``. Any rank may call this
     function, but only the values of rank 0 are recorded. It does not synchronize the ranks.
 
-    Only the first call waits for the file system. Later records are written in the background, at
-    the latest before a ``Checkpointer`` completes a checkpoint or stops, and when Python exits.
+    Only the first call, and those for step ``of``, wait for the file system. Other records are
+    written in the background, at the latest before a ``Checkpointer`` completes a checkpoint or
+    stops, in ``shutdown``, and when Python exits.
 
     After 1,000 calls, at most one per second is recorded. If hpc_dl itself uses the name of a
     metric, such as ``seconds``, yours gets the prefix ``reported_``. The HTML report charts up to

@@ -63,7 +63,7 @@ class Training:
             loss = self.model(self._batch).square().mean()
             loss.backward()
             self._optimizer.step()
-            hvd.report(loss=loss, step=step, of=STEPS)
+            hvd.report(loss=loss, step=step, of=STEPS + 1)  # The last step would wait.
             self._checkpoint.step(step, loss=loss)
 
 

@@ -10,6 +10,8 @@ import threading
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
+from types import FrameType
+from typing import Any
 from unittest import mock
 
 import numpy as np
@@ -23,6 +25,7 @@ from hpc_dl.observe import write_queue as module
 from hpc_dl.observe.metrics import read_intact
 from hpc_dl.observe.reporter import Reporter
 from hpc_dl.observe.write_queue import WriteQueue, write_queue
+from hpc_dl.world import basics
 
 TIMEOUT = 60.0
 
@@ -39,8 +42,8 @@ def release_when_awaited(
     queue: WriteQueue, gate: threading.Event, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Open a gate as soon as any thread waits for the queue."""
-    wait = queue._changed.wait
-    monkeypatch.setattr(queue._changed, "wait", lambda *given: (gate.set(), wait(*given))[1])
+    wait = queue._wait
+    monkeypatch.setattr(queue, "_wait", lambda *given: (gate.set(), wait(*given))[1])
 
 
 def steps_in(folder: Path) -> list[int]:
@@ -75,14 +78,14 @@ def test_a_full_queue_waits_and_drops_nothing(monkeypatch: pytest.MonkeyPatch) -
 def test_a_flush_does_not_wait_for_later_writes(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise, a save would never commit while training reports faster than the disk writes."""
     queue, later, written = WriteQueue(), threading.Event(), list[bool]()
-    gate, wait = hold(queue), queue._changed.wait
+    gate, wait = hold(queue), queue._wait
 
-    def submit_and_wait(timeout: float) -> bool:
+    def submit_and_wait(done: threading.Lock) -> None:
         queue.submit(lambda: written.append(later.wait(TIMEOUT)), key="later")
         gate.set()
-        return wait(timeout)
+        wait(done)
 
-    monkeypatch.setattr(queue._changed, "wait", submit_and_wait)
+    monkeypatch.setattr(queue, "_wait", submit_and_wait)
     queue.flush()
     assert not written
     later.set()
@@ -109,6 +112,32 @@ def test_a_thread_that_does_not_start_loses_no_write(error: type[BaseException])
     assert written == [1]
 
 
+def test_a_signal_handler_may_wait_for_a_save_at_any_line_of_the_queue() -> None:
+    """The save's thread flushes, so the interrupted thread must hold nothing that it needs."""
+    queue, lines, stuck = WriteQueue(), list[int](), list[int]()
+
+    def handle(frame: FrameType, event: str, _: object) -> Any:
+        if frame.f_code.co_filename != module.__file__ or stuck:
+            return None
+        lines.append(frame.f_lineno)
+        save = threading.Thread(target=lambda: (queue.submit(int), queue.flush()), daemon=True)
+        save.start()
+        save.join(TIMEOUT)
+        if save.is_alive():
+            stuck.append(frame.f_lineno)
+        return handle
+
+    previous = sys.gettrace()
+    sys.settrace(handle)
+    try:
+        queue.submit(int)
+        queue.flush()
+    finally:
+        sys.settrace(previous)
+    assert lines
+    assert not stuck
+
+
 @pytest.fixture
 def reporter(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Reporter]:
     monkeypatch.setattr("hpc_dl.observe.step_times.run_folder", None)
@@ -125,6 +154,27 @@ def test_a_script_reads_what_it_has_reported(
     release_when_awaited(write_queue, hold(write_queue), monkeypatch)
     reporter.report({"loss": 1.0}, 2, show=False)
     assert len(read_metrics(tmp_path / "metrics.jsonl")) == 2
+
+
+def test_the_file_is_complete_after_the_last_step(
+    reporter: Reporter, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A script may now plot or copy it."""
+    gate = hold(write_queue)
+    release_when_awaited(write_queue, gate, monkeypatch)
+    reporter.report({"loss": 1.0}, 2, of=3, show=False)
+    assert not gate.is_set()
+    reporter.report({"loss": 1.0}, 3, show=False)
+    assert steps_in(tmp_path) == [1, 2, 3]
+
+
+def test_the_file_is_complete_after_shutdown(
+    reporter: Reporter, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    release_when_awaited(write_queue, hold(write_queue), monkeypatch)
+    reporter.report({"loss": 1.0}, 2, show=False)
+    basics.shutdown()
+    assert steps_in(tmp_path) == [1, 2]
 
 
 def test_a_full_disk_is_reported(reporter: Reporter, caplog: pytest.LogCaptureFixture) -> None:
