@@ -6,7 +6,7 @@ from pathlib import Path
 
 import click
 
-from hpc_dl.cli.run_status import find_run, jobs_of
+from hpc_dl.cli.run_status import find_run, is_launched, jobs_of
 from hpc_dl.errors import HpcDlError, OptionError
 from hpc_dl.launch.slurm import jobs, record, relocation
 from hpc_dl.launch.slurm.cancellation import save_before_cancel
@@ -35,8 +35,13 @@ def command(run: str) -> None:
       hpc-dl cancel runs/digits-20261218-150000
       hpc-dl cancel 4711
     """
-    known = jobs_of(run)
     folder = Path(run)
+    if is_launched(folder) and not record.is_task(folder):
+        raise OptionError(
+            f"{run} was not started by `hpc-dl submit` or `supervise`. To stop it, press Ctrl-C in "
+            "its terminal, or pass the ID of the Slurm job in which it runs"
+        )
+    known = jobs_of(run)
     if folder.is_dir() and (original := relocation.original(folder, record.read(folder))):
         raise OptionError(
             f"{run} is a copy of {original}, and has no job of its own yet; to end the job of "

@@ -268,16 +268,28 @@ def _counted_steps(folder: Path) -> str:
     return f"{counted} in start {len(starts)}" if len(starts) > 1 else counted
 
 
+def no_run_error() -> OptionError:
+    """Return the error for a command that names no run, and finds none in ./runs."""
+    return OptionError(
+        f"there is no run in {Path.cwd() / 'runs'}. A job of `hpc-dl supervise` has a run only "
+        "once it has started; until then, use squeue. Otherwise, change to the directory from "
+        "which the job was started, or name its run directory"
+    )
+
+
 def find_run(named: str | None) -> Path:
     """Return a run directory by its path or Slurm job ID; by default, the newest submitted run.
+
+    If nothing was submitted, the default is the newest launched run.
 
     Raises:
         OptionError: There is no such run.
     """
     known = record.runs(Path("runs"))
     if named is None:
+        known = known or launched_runs(Path("runs"))
         if not known:
-            raise OptionError(f"nothing was submitted from {Path.cwd()}; name a run directory")
+            raise no_run_error()
         return known[0]
     if Path(named).is_dir():
         return Path(named)
@@ -417,7 +429,7 @@ def find_any_run(named: str | None, prefer_running: bool = False) -> Path:
         return find_run(named)
     known = [*record.runs(Path("runs")), *launched_runs(Path("runs"))]
     if not known:
-        raise OptionError(f"there is no run in {Path.cwd() / 'runs'}; name a run directory")
+        raise no_run_error()
     return max(known, key=lambda run: (prefer_running and is_running(run), run.stat().st_mtime))
 
 

@@ -16,8 +16,9 @@ from hpc_dl.cli.run_status import (
     job_statuses,
     launched_runs,
     launched_status,
+    no_run_error,
 )
-from hpc_dl.errors import DataError, OptionError
+from hpc_dl.errors import DataError
 from hpc_dl.launch.slurm import record
 from hpc_dl.launch.snapshot import earlier_runs, storage
 from hpc_dl.observe.edits import read_edits
@@ -66,9 +67,7 @@ def command(run: str | None, as_json: bool) -> None:
     here = Path("runs")
     chosen = [find_run(run)] if run else [*record.runs(here), *launched_runs(here)]
     if not chosen:
-        raise OptionError(
-            f"nothing was submitted or launched from {Path.cwd()}; name a run directory"
-        )
+        raise no_run_error()
     by_run = {one: _job_statuses(one, alone=bool(run)) for one in chosen}
     found = [status for statuses in by_run.values() for status in statuses]
     gaps = {one: _check_snapshot(one, statuses) for one, statuses in by_run.items()}

@@ -33,7 +33,7 @@ from hpc_dl.core.averages import median
 from hpc_dl.core.text import plural
 from hpc_dl.errors import DataError
 from hpc_dl.health.ledger import Ledger
-from hpc_dl.health.memory import read_memory
+from hpc_dl.health.memory import NodeMemoryUsage, read_memory
 from hpc_dl.launch.elastic.size_changes import SizeChange, read_size_changes
 from hpc_dl.observe import step_times as record
 from hpc_dl.observe.divergence import describe_divergence, read_rollbacks
@@ -172,11 +172,7 @@ def _read_screen(run: Path, beats: list[Heartbeat], show_all: bool) -> Group:
     elif ledgers := [ledger for ledger in running_ledgers(run) if ledger.sizes]:
         parts = [ledger_table(ledgers, time.time())]
     if nodes := read_memory(run):
-        columns, rows, caption = memory_table(nodes)
-        table = _table(columns, caption or None)
-        for row in rows:
-            table.add_row(*map(Text, row))
-        parts.append(table)
+        parts += [Text(), _memory_table(nodes)]
     parts += [Text(str(rollback)) for rollback in read_rollbacks(run)[-1:]]
     warnings = memory_warnings(run)
     if (hang := current_hang(run)) is not None:
@@ -191,10 +187,23 @@ def _table(columns: Sequence[str], caption: str | None = None) -> Table:
     table = Table(caption=caption, box=box.SIMPLE_HEAD, show_edge=False, padding=0)
     for title in columns:
         # Headings wrap between words; only a name that is too long is folded.
-        is_fixed = " " not in title and title not in ("host", "node")
+        is_fixed = " " not in title and title != "host"
         width = max(map(len, title.split()), default=0)
-        side: JustifyMethod = "left" if title in ("host", "node") else "right"
+        side: JustifyMethod = "left" if title == "host" else "right"
         table.add_column(title, justify=side, overflow="fold", no_wrap=is_fixed, min_width=width)
+    return table
+
+
+def _memory_table(nodes: Sequence[NodeMemoryUsage]) -> Table:
+    """Return the nodes' memory. Its cells have several words, so they wrap and need wider gaps."""
+    columns, rows, caption = memory_table(nodes)
+    table = Table(box=box.SIMPLE_HEAD, show_edge=False, padding=(0, 1, 0, 0), pad_edge=False)
+    table.caption = caption or None
+    for title in columns:
+        side: JustifyMethod = "left" if title in ("node", "largest process") else "right"
+        table.add_column(title, justify=side, overflow="fold")
+    for row in rows:
+        table.add_row(*map(Text, row))
     return table
 
 

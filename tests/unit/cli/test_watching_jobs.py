@@ -3,6 +3,7 @@
 import json
 import os
 import pty
+import re
 import sys
 import time
 from pathlib import Path
@@ -15,6 +16,7 @@ from hpc_dl.cli.report import read_page
 from hpc_dl.cli.run_health import describe_goodput
 from hpc_dl.cli.run_status import progress
 from hpc_dl.core.step_clock import StepTimes
+from hpc_dl.health.memory import NodeMemoryUsage
 from hpc_dl.launch.restarts.ending import Ending, write_ending
 from hpc_dl.observe import heartbeat
 from hpc_dl.observe.heartbeat import POSITION, HeartbeatWriter, RunPosition, read_heartbeats
@@ -117,6 +119,47 @@ def test_top_cuts_nothing_at_80_columns(monkeypatch: pytest.MonkeyPatch) -> None
     text = console.export_text()
     assert "\N{HORIZONTAL ELLIPSIS}" not in text
     assert all(word in text for word in ("nid001234", "reduction", "staleness", "heartbeat"))
+
+
+def screen_with_memory(monkeypatch: pytest.MonkeyPatch, device: int, width: int) -> list[str]:
+    largest = "rank 1 (pid 156123), with 30.0 GB"
+    node = NodeMemoryUsage("h1", 2 * 10**11, 5 * 10**11, 3 * 10**11, "physical memory", largest)
+    node = node._replace(device_used=device, device_peak=device, device_total=device)
+    monkeypatch.setattr(top, "read_memory", lambda run: [node])
+    console = Console(width=width, record=True)
+    console.print(top._read_screen(Path(), [], False))
+    return console.export_text().splitlines()
+
+
+def test_top_sets_the_memory_table_and_its_headings_apart(monkeypatch: pytest.MonkeyPatch) -> None:
+    _, blank, headings, *_ = screen_with_memory(monkeypatch, 0, 90)
+    assert not blank
+    assert re.split("  +", headings.strip())[:3] == ["node", "host memory", "peak"]
+
+
+def test_top_cuts_no_memory_of_gpus_at_80_columns(monkeypatch: pytest.MonkeyPatch) -> None:
+    words = " ".join(screen_with_memory(monkeypatch, 85 * 10**9, 80)).split()
+    assert {"capacity", "largest", "process", "156123),", "with"} <= set(words)
+
+
+@pytest.mark.parametrize("command", ["status", "logs", "top", "report"])
+def test_without_a_run_the_job_may_still_be_queued(command: str) -> None:
+    done = hpc_dl(command)
+    assert done.exit_code == 2
+    assert "only once it has started" in done.output
+
+
+def test_logs_explains_that_the_only_run_was_launched() -> None:
+    Path("runs/a/health").mkdir(parents=True)
+    assert "runs/a has no log" in hpc_dl("logs").output
+
+
+@pytest.mark.parametrize(("command", "remedy"), [("cancel", "Ctrl-C"), ("resume", "same command")])
+def test_a_launched_run_is_no_slurm_job(command: str, remedy: str) -> None:
+    Path("runs/a/health").mkdir(parents=True)
+    done = hpc_dl(command, "runs/a")
+    assert done.exit_code == 2
+    assert remedy in done.output
 
 
 def test_q_ends_top(monkeypatch: pytest.MonkeyPatch) -> None:
