@@ -277,6 +277,23 @@ def no_run_error() -> OptionError:
     )
 
 
+def is_directory(named: str) -> bool:
+    """Return whether an argument names a directory, as opposed to a job ID or nothing.
+
+    Raises:
+        DataError: It is another user's private directory, or lies below one.
+    """
+    try:
+        os.stat(os.path.join(named, os.curdir))
+    except PermissionError:
+        raise DataError(
+            f"you may not enter {named}; ask the run's owner to run this command"
+        ) from None
+    except OSError:
+        return False
+    return True
+
+
 def find_run(named: str | None) -> Path:
     """Return a run directory by its path or Slurm job ID; by default, the newest submitted run.
 
@@ -291,7 +308,7 @@ def find_run(named: str | None) -> Path:
         if not known:
             raise no_run_error()
         return known[0]
-    if Path(named).is_dir():
+    if is_directory(named):
         return Path(named)
     if found := _owner(named, known):
         return found[0]
@@ -345,7 +362,7 @@ def jobs_of(named: str) -> tuple[str, ...]:
     Raises:
         OptionError: The directory was never submitted.
     """
-    if not named[:1].isdigit() or Path(named).is_dir():
+    if is_directory(named) or not named[:1].isdigit():
         return record.read_summary(Path(named)).jobs
     found = _owner(named, record.runs(Path("runs")))
     if found is None:

@@ -28,7 +28,7 @@ from hpc_dl.cli.run_health import (
     memory_warnings,
     running_ledgers,
 )
-from hpc_dl.cli.run_status import find_any_run, is_running, running_launcher
+from hpc_dl.cli.run_status import find_any_run, is_directory, is_running, running_launcher
 from hpc_dl.core.averages import median
 from hpc_dl.core.text import plural
 from hpc_dl.errors import DataError
@@ -87,7 +87,7 @@ def command(run: str | None, once: bool, show_all: bool = False) -> None:
       hpc-dl top runs/digits-20260102-030405
       hpc-dl top /scratch/me/run --once
     """
-    if run is not None and not run[:1].isdigit() and not Path(run).is_dir():
+    if run is not None and not run[:1].isdigit() and not is_directory(run):
         raise DataError(f"{run} is not a directory; pass a run directory or a Slurm job ID")
     folder = find_any_run(run, prefer_running=True)
     reader = HeartbeatReader(folder)

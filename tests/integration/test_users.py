@@ -227,6 +227,13 @@ def test_the_marks_of_the_trainers_hide_secrets(tmp_path: Path, monkeypatch) -> 
         assert is_same_command(Author.from_facts(mark), current_author())
 
 
+def test_a_private_run_is_refused_with_a_remedy(users: Users) -> None:
+    users.run("alice", "mkdir", "private", umask=0o077)
+    for command, run in (("report", "private"), ("status", "private/a"), ("top", "private/a")):
+        output = users.run("bob", "hpc-dl", command, run, code=1)
+        assert output.startswith(f"Error: you may not enter {run}; ask the run's owner")
+
+
 @pytest.mark.needs("mpirun")
 def test_a_colleague_sees_that_a_launch_has_failed_but_no_secret(users: Users) -> None:
     launch = ("hpc-dl", "launch", "-n", 2, "--run-dir=runs/a", "train.py", "--hub_token", SECRET)

@@ -331,7 +331,10 @@ def disk_error(doing: str, path: Path, error: OSError) -> CheckpointError:
     if error.errno in (errno.ENOSPC, errno.EDQUOT):
         message += _free_space(path.parent)
     kind = CheckpointError if isinstance(error, _MISSING) else StorageError
-    return kind(f"{message}; {_REMEDIES.get(error.errno or 0, 'check the directory')}")
+    remedy = _REMEDIES.get(error.errno or 0, "check the directory")
+    if doing == "read" and isinstance(error, PermissionError):
+        remedy = "ask its owner for read access, or use a directory of your own"
+    return kind(f"{message}; {remedy}")
 
 
 def _free_space(folder: Path) -> str:

@@ -21,6 +21,7 @@ from failing_files import Clock, FailingFiles, Fault
 
 from hpc_dl import world
 from hpc_dl.checkpoint import Checkpointer, CheckpointError, Store
+from hpc_dl.checkpoint.format.files import disk_error
 from hpc_dl.comm import Communicator, run_threads
 from hpc_dl.core import retries
 from hpc_dl.observe import read_metrics
@@ -308,3 +309,9 @@ def test_a_hole_in_the_metrics_costs_only_its_own_records(tmp_path: Path) -> Non
     path.write_bytes(b"".join([lines[0], bytes(4096), *lines[2:]]))
     report(range(6, 9))
     assert [record["step"] for record in read_metrics(path)] == [1, 4, 5, 6, 7, 8]
+
+
+@pytest.mark.parametrize(("doing", "remedy"), [("read", "read access"), ("write", "may write to")])
+def test_the_remedy_for_a_refusal_fits_the_operation(doing: str, remedy: str) -> None:
+    error = PermissionError(errno.EACCES, "Permission denied")
+    assert remedy in str(disk_error(doing, Path("theirs"), error))
