@@ -173,7 +173,10 @@ def test_a_global_batch_that_follows_the_size_is_named(script, expect, batch, pa
     expect(words)
 
 
-@pytest.mark.parametrize(("remainder", "words"), [("uneven", "remainder='drop'"), ("drop", "")])
+@pytest.mark.parametrize(
+    ("remainder", "words"),
+    [("uneven", "remainder='drop' or 'pad' when you create it"), ("drop", "")],
+)
 def test_uneven_steps_are_named_before_they_fail(script, expect, remainder, words):
     run = script()
     run.sampler = ShardedSampler(33, hvd.rank(), hvd.size(), 4, remainder=remainder)

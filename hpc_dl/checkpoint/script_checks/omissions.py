@@ -166,7 +166,7 @@ class OmissionChecks:
                     "remainder",
                     f"{name!r} gives some ranks one batch fewer, but all must call "
                     "checkpoint.step() equally often, or the job fails at the end of an epoch. "
-                    "Pass remainder='drop' or 'pad' to the ShardedSampler",
+                    "Pass remainder='drop' or 'pad' when you create it",
                 )
         self._check_options()
         self._check_schedulers()
