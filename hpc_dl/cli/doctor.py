@@ -53,7 +53,6 @@ except Exception as error:
     print(0, *str(error).split())
 """
 _BROKEN_MPIRUN = "does not work"
-_FRAMEWORKS = {"torch": "PyTorch", "tensorflow": "TensorFlow"}
 
 
 @click.command("doctor")
@@ -185,7 +184,7 @@ def _check_frameworks(frameworks: list[toolchain.Framework]) -> Iterator[Finding
     elif not found:
         remedy = "install one: pip install 'hpc_dl[torch]' or 'hpc_dl[tensorflow]'"
         yield Finding("frameworks", "none", "broken", remedy)
-    for name, label in _FRAMEWORKS.items():
+    for name, label in (("torch", "PyTorch"), ("tensorflow", "TensorFlow")):
         framework = found.get(name)
         if framework is not None:
             yield Finding(label, f"{framework.version} ({framework.gpus or 'CPU'})")
@@ -447,9 +446,7 @@ def _check_horovod_and_allreduce(
 
 def check_allreduce(communicator: str, framework: str | None, ranks: int = 2) -> Finding:
     """Launch ranks, all-reduce an array, and verify the sum."""
-    name = f"{ranks} ranks, {communicator}"
-    if framework:  # A plain "torch" would read as the communicator of that name.
-        name += f", for {_FRAMEWORKS.get(framework, framework)}"
+    name = f"{ranks} ranks, {communicator}{f' ({framework})' if framework else ''}"
     arguments = [communicator, *([framework] if framework else [])]
     out, err = io.BytesIO(), io.BytesIO()
     request = Request(

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from hpc_dl.cli import doctor
-from hpc_dl.cli.doctor import Finding, check_allreduce, run_checks
+from hpc_dl.cli.doctor import Finding, run_checks
 from hpc_dl.comm import cuda_builds
 from hpc_dl.core.launcher_env import LAUNCHER_VARIABLES
 from hpc_dl.errors import LaunchError, MissingComponentError
@@ -242,12 +242,3 @@ def test_gpus_of_other_vendors(
     set_outputs(monkeypatch, {"get_device_name": names, "mpi4py": LIBRARY})
     (found,) = named("GPUs in PyTorch")
     assert (found.value, found.state) == (names or "none", state)
-
-
-def test_the_framework_does_not_read_as_the_communicator(monkeypatch: pytest.MonkeyPatch) -> None:
-    def launch(*_: object) -> None:
-        raise LaunchError("no ranks")
-
-    monkeypatch.setattr(doctor, "launch", launch)
-    assert check_allreduce("auto", "torch").name == "2 ranks, auto, for PyTorch"
-    assert check_allreduce("auto", None).name == "2 ranks, auto"
