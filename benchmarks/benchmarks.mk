@@ -75,7 +75,7 @@ bench-throttled: horovod  ## step time on slow links, with and without compressi
 	$(PYTHON) benchmarks/throttled.py --picture docs/pictures/throttled.png
 
 bench-break-even: .venv/stamp-all  ## the link speeds below which the recommended compressors shorten a step (root)
-	$(PYTHON) benchmarks/throttled.py --hosts 2 --side 848 --rounds 5 \
+	$(PYTHON) benchmarks/throttled.py --hosts 2 --side 848 --rounds 3 \
 	    $(addprefix --peer ,none bf16 int8 eden) $(addprefix --rate ,500mbit 1gbit 2gbit 5gbit 10gbit)
 
 bench-equal-loss: .venv/stamp-all  ## test loss against bytes on the wire, and time to a loss on a slow link (root)
