@@ -125,7 +125,7 @@ class Writer:
             self._monitor.catch_up()  # The state includes what the monitor has learned.
         review = self._review()
         begun = _defer_error(lambda: self._snapshot(state(), transfer))
-        # Each parameter is copied right after its scan, so it is read from memory only once.
+        # Each parameter is copied right after its scan, while it may still be in the cache.
         divergence = self._check(step, self._buffer.copy_early)
         copy = _defer_error(lambda: self._buffer.finish(begun()))
         retention = self._current_retention()
