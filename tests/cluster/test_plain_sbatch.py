@@ -185,7 +185,7 @@ def test_a_missing_or_early_warning_causes_no_loop(cluster: Cluster, tmp_path: P
     direct = Job(cluster, tmp_path / "direct", with_sigterm, NUMPY, "--time=6", slow_starts=1)
     unseen = Job(cluster, tmp_path / "unseen", without, NUMPY, *hidden, slow_starts=3)
     missing.ends_as("COMPLETED", 1)
-    assert missing.log.startswith("hpc-dl: running")  # The supervisor watches the clock.
+    assert missing.log.startswith("hpc-dl: the batch script has no --signal")
     early.ends_as("COMPLETED", 1)
     assert "little or no time to train" in early.log.splitlines()[0]
     assert read_restarts(early.run)[0].time - history(early.run)[0].time > 70

@@ -87,6 +87,21 @@ def test_the_clock_asks_only_those_who_need_it(cluster: Cluster, tmp_path: Path)
 
 
 @pytest.mark.slow
+def test_with_exec_only_the_batch_scripts_own_signal_reaches_a_handler(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    # The clock would ask at 0:45.
+    source = (
+        "signal.signal(signal.SIGUSR1, lambda *_: say('progress'))\n"
+        "while subprocess.getoutput('squeue -h -o %M -j $SLURM_JOB_ID') < '0:52':\n"
+        "    time.sleep(0.5)"
+    )
+    job = submit(cluster, tmp_path, "exec @ srun python train.py", source, "--time=1")
+    job.ends_as("COMPLETED", 0)
+    assert "progress" not in job.log
+
+
+@pytest.mark.slow
 def test_cancel_saves_without_exec(cluster: Cluster, tmp_path: Path) -> None:
     job = submit(cluster, tmp_path, f"@ {WRAPPED}", NUMPY, slow_starts=1)
     job.wait_for("ready 0")

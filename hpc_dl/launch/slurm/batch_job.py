@@ -196,7 +196,7 @@ def check_job(job: BatchJob) -> list[str]:
         )
     warning = job.warning
     if warning is None:
-        if math.isfinite(job.limit) and not job.may_requeue and job.receives_signals:
+        if math.isfinite(job.limit) and job.receives_signals:
             problems.append(
                 "the batch script has no --signal. Unless you have passed one to sbatch, only a "
                 f"Checkpointer saves before the time limit, by the clock; add `{_RECOMMENDED}`"

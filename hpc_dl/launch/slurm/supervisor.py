@@ -390,10 +390,10 @@ class Supervisor:
         """Return the Unix time at which `follow_clock` next has something to do."""
         if not (self.has_asked_by_clock or self.signalled):
             return self.time_limit - float(self.options.warn_seconds)
-        return self.time_limit - LAST_SECONDS if self.options.in_shell else float("inf")
+        return self.time_limit - LAST_SECONDS
 
     def follow_clock(self) -> None:
-        """Ask for the save in a job that gets no warning, and give up waiting for it in time.
+        """Ask for the save in a job without ``exec``, and give up waiting for it in time.
 
         At the limit, Slurm kills the batch script's shell, and the supervisor with it.
         """
@@ -934,7 +934,7 @@ def create(arguments: Sequence[str]) -> Supervisor:
     for name in ("--after-errors", "--chain", "--elastic", "--no-requeue", "--own-script"):
         parser.add_argument(name, action="store_true")
     parser.add_argument("--in-shell", action="store_true", help="the batch script's shell lives on")
-    # The job gets no warning from Slurm.
+    # Only with --in-shell, where no warning from Slurm arrives.
     parser.add_argument("--time-limit", type=float, default=float("inf"), metavar="UNIX_TIME")
     parser.add_argument("--warn-seconds", type=float, default=0.0)
     parser.add_argument("--exclude")
