@@ -233,7 +233,10 @@ def _describe_limits(ledgers: Sequence[Ledger]) -> Iterator[str]:
     """Yield a sentence for each figure that could not be measured."""
     intervals = [interval for ledger in ledgers for interval in ledger.intervals]
     if not any(interval.data for interval in intervals):
-        yield "Data loading was not measured: wrap the loader in hpc_dl.tracing.timed()."
+        yield (
+            "Data loading was not measured. If the script has its own training loop, wrap the "
+            "loader in hpc_dl.tracing.timed()."
+        )
     if not any(interval.checkpoint for interval in intervals):
         yield "No checkpoint was seen being saved."
     waits = {ledger.waits for ledger in ledgers}

@@ -318,8 +318,9 @@ def _find_mpirun(request: Request, screen: Screen) -> Mpirun | None:
         is_named = request.mpirun or os.environ.get(MPIRUN_VARIABLE)
         if is_named or request.hosts or (request.ranks > 1 and request.mpirun_options):
             raise
-        who = "the single rank runs" if request.ranks == 1 else "the ranks run"
-        screen.write_line(f"hpc-dl launch: no mpirun found; {who} without MPI".encode(), error=True)
+        # A single process can initialize MPI by itself.
+        how = "starting the rank directly" if request.ranks == 1 else "the ranks run without MPI"
+        screen.write_line(f"hpc-dl launch: no mpirun found; {how}".encode(), error=True)
         return None
 
 
