@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Any
 
 from hpc_dl import former_names
 
-__version__ = "0.5.0"
+__version__ = "0.6.0"
 
 __all__ = ["__version__", "run"]
 

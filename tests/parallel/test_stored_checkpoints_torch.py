@@ -21,7 +21,7 @@ STORED = Path(__file__).parents[1] / "golden" / "stored"
 
 def test_the_stored_checkpoints_resume(tmp_path):
     # As cases of a parametrized test, some releases would not run on the two ranks that saved them.
-    for release in ("92707bf", "91a63e8", "9791634", "0.2.0", "0.3.0", "0.4.0", "0.5.0"):
+    for release in ("92707bf", "91a63e8", "9791634", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0"):
         resume(release, tmp_path / release)
 
 
