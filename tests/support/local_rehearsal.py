@@ -24,7 +24,8 @@ def _start_here(request, *_):
     stages.saved.clear()
     if resume := sys.modules.get("hpc_dl.keras.callbacks.resume"):
         resume.completed_fits.clear()
-        sys.modules["keras"].backend.clear_session()
+    if keras := sys.modules.get("keras"):  # It numbers the layers of the whole process.
+        keras.backend.clear_session()
     gc.collect()
     gc.freeze()  # The models of other starts and tests are not the script's.
     with (
