@@ -47,7 +47,12 @@ class ProcessGenerators:
         """Do nothing."""
 
     def rank_state(self) -> dict[str, Any]:
-        return {name: generator.read() for name, generator in _process_generators().items()}
+        states = {name: generator.read() for name, generator in _process_generators().items()}
+        torch = sys.modules.get("torch")
+        if torch is not None and is_initialized() and current().framework in ("tensorflow", "jax"):
+            # torch may be imported only for its collectives, and a later start may not import it.
+            states = {name: x.numpy() if torch.is_tensor(x) else x for name, x in states.items()}
+        return states
 
     def load_rank_states(self, states: Sequence[Any], rank: int, size: int) -> None:
         generators = _process_generators()
@@ -203,6 +208,11 @@ class NumpyRandomState(_Adapter):
         return np.random.RandomState(np.random.MT19937(seed)).get_state(legacy=False)
 
 
+def _as_torch_state(state: Any) -> Any:
+    """Return the tensor for a state of torch's that `ProcessGenerators` has stored as an array."""
+    return sys.modules["torch"].tensor(state) if isinstance(state, np.ndarray) else state
+
+
 class TorchGenerator(_Adapter):
     """Adapter for a ``torch.Generator`` on any device."""
 
@@ -210,7 +220,7 @@ class TorchGenerator(_Adapter):
         return self.generator.get_state()
 
     def write(self, state: Any) -> None:
-        self.generator.set_state(state)
+        self.generator.set_state(_as_torch_state(state))
 
     def seeded(self, seed: int) -> Any:
         return type(self.generator)(self.generator.device).manual_seed(seed).get_state()
@@ -227,7 +237,7 @@ class DeviceGenerator:
         return self._module.get_rng_state(self._index)
 
     def write(self, state: Any) -> None:
-        self._module.set_rng_state(state, self._index)
+        self._module.set_rng_state(_as_torch_state(state), self._index)
 
     def seeded(self, seed: int) -> Any:
         """Seed the current device's generator temporarily; all devices use one state format."""

@@ -2,7 +2,9 @@
 
 import itertools
 import random
+import sys
 from collections.abc import Callable
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -115,3 +117,18 @@ def test_reading_the_generators_of_the_process_changes_nothing() -> None:
 def test_other_objects_are_refused_with_what_is_accepted() -> None:
     with pytest.raises(CheckpointError, match=r"run/log=.* of type object.*state_dict"):
         part_of("run", {"log": object()})
+
+
+@pytest.mark.parametrize("framework", ["tensorflow", "jax"])
+def test_another_frameworks_state_needs_no_torch(framework: str, monkeypatch: Any) -> None:
+    torch = pytest.importorskip("torch")
+    module = sys.modules[type(generators()).__module__]
+    monkeypatch.setattr(module, "is_initialized", lambda: True)
+    monkeypatch.setattr(module, "current", lambda: SimpleNamespace(framework=framework))
+    state = saved(generators().rank_state())
+    assert isinstance(state["torch"], np.ndarray)
+    expected = torch.rand(3)
+    generators().load_rank_states([state], 0, 1)
+    assert torch.equal(torch.rand(3), expected)
+    generators().load_rank_states([state], 1, 2)
+    assert not torch.equal(torch.rand(3), expected)
