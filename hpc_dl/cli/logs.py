@@ -67,13 +67,18 @@ def command(run: str | None, follow: bool, lines: int, task: int | None, raw: bo
         )
     if not path.exists() and is_launched(folder):
         raise OptionError(
-            f"{folder} has no log: only jobs from `hpc-dl submit` keep one, or from `hpc-dl "
-            "supervise`, and this run printed its output where it was started. To keep the output, "
+            f"{folder} has no log: only jobs of `hpc-dl submit` and `supervise` keep one, and "
+            "this run printed its output where it was started. To keep the output, "
             "use `hpc-dl launch ... 2>&1 | tee train.log`; for the metrics, run "
             f"`hpc-dl report {shlex.quote(str(folder))}`"
         )
     if path.is_symlink() and not path.exists():
         raise OptionError(f"the log of {folder}, {path.readlink()}, was moved or deleted")
+    if not path.exists() and record.read_summary(folder).template == record.OWN_SCRIPT:
+        raise OptionError(
+            f"{folder} has no log, because the job's output went to no file; name one with "
+            "`#SBATCH --output`"
+        )
     if (errors := folder / record.ERROR_LOG).is_symlink():
         click.echo(f"the job writes its stderr to {errors.readlink()}", err=True)
     _wait_until_printed(folder, path, follow)

@@ -5,8 +5,9 @@ from pathlib import Path
 
 import failing_training
 import pytest
-from sbatch_jobs import KERAS, NUMPY, TORCH, Job, preempt_all
-from slurm_cluster import ROOT, Cluster
+from sbatch_jobs import KERAS, NUMPY, TORCH, Job, preempt_all, submit
+from slurm_cluster import ROOT, TIMEOUT, Cluster
+from waiting import wait_until
 
 from hpc_dl.health.restarts import read_restarts
 from hpc_dl.launch.slurm.record import history
@@ -365,3 +366,38 @@ def test_a_time_limit_a_dead_node_and_a_hang_do_not_change_the_weights(
     finally:
         for node in lost:
             cluster.power_on(node)
+
+
+@pytest.mark.slow
+def test_two_commands_of_one_job_cannot_share_a_run(cluster: Cluster, tmp_path: Path) -> None:
+    def lines(first: str, second: str) -> str:
+        step = "srun --overlap python train.py"
+        return f"@ {first} {step} a &\n@ {second} {step} b &\nwait"
+
+    source = "say('trained', sys.argv[1])"
+    shared = submit(cluster, tmp_path / "shared", lines("", ""), source)
+    apart = submit(cluster, tmp_path / "apart", lines("--run-dir a", "--run-dir b"), source)
+    shared.wait_for_end()
+    assert "give each command its own --run-dir" in shared.log
+    assert shared.log.count("trained") == 1
+    apart.ends_as("COMPLETED", 0)
+    assert sorted(re.findall(r"trained (\w)", apart.log)) == ["a", "b"]
+
+
+@pytest.mark.slow
+def test_a_job_says_that_it_has_inherited_its_run(cluster: Cluster, tmp_path: Path) -> None:
+    source = """
+if sys.argv[1] == "0" and os.environ["RANK"] == "0":
+    sbatch = "sbatch --dependency=afterok:$SLURM_JOB_ID --gpus-per-node=1 --mem=4G"
+    os.system(f"unset $HPC_DL_LAUNCH_VARIABLES; {sbatch} -o inherits.txt job.sbatch 1")
+    os.system(f"unset $HPC_DL_LAUNCH_VARIABLES HPC_DL_RUN_DIR; {sbatch} -o own.txt job.sbatch 1")
+"""
+    job = submit(cluster, tmp_path, "@ srun python train.py $1", source)
+    job.ends_as("COMPLETED", 0)
+    logs = [tmp_path / "inherits.txt", tmp_path / "own.txt"]
+    for log in logs:
+        assert wait_until(lambda x=log: x.exists() and "hpc-dl: finished" in x.read_text(), TIMEOUT)
+    inherits, own = (log.read_text() for log in logs)
+    assert f"continues the run of job {job.id}" in inherits
+    assert "continues the run" not in own + job.log
+    assert str(job.run) not in own

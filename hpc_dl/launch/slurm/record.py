@@ -133,7 +133,8 @@ def _read(run: Path, path: Path) -> Record:
     except PermissionError as error:
         raise DataError(
             f"{path} cannot be read: it may hold secrets, so it is private; ask the run's owner "
-            "to run this command"
+            "to run this command. To continue the training yourself, copy its checkpoints into a "
+            "run directory of your own"
         ) from error
     except (OSError, ValueError, KeyError, TypeError, RecursionError) as error:
         raise DataError(f"{path} cannot be read: {error}") from error
@@ -141,10 +142,16 @@ def _read(run: Path, path: Path) -> Record:
 
 def resume_command(run: Path) -> str:
     """Return the command that continues a run whose job has ended."""
-    quoted = shlex.quote(str(run))
-    if read_summary(run).template == OWN_SCRIPT:
-        return f"HPC_DL_RUN_DIR={quoted} sbatch SCRIPT"
-    return f"hpc-dl resume {quoted}"
+    submitted = read_summary(run)
+    if submitted.template != OWN_SCRIPT:
+        return f"hpc-dl resume {shlex.quote(str(run))}"
+    # `supervise` resolves a relative path after the batch script's `cd`.
+    if submitted.folder not in ("", os.getcwd()):
+        run = run.absolute()
+    # The other tasks of an array have runs of their own.
+    task = submitted.jobs[-1].partition("_")[2]
+    array = f" --array={task}" if task else ""
+    return f"HPC_DL_RUN_DIR={shlex.quote(str(run))} sbatch{array} SCRIPT"
 
 
 class HistoryEvent(NamedTuple):

@@ -11,7 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NoReturn
 
-from hpc_dl.core.launcher_env import HANG_TIMEOUT
+from hpc_dl.core.launcher_env import HANG_TIMEOUT, SUPERVISED_JOB
 from hpc_dl.core.redaction import redact_command
 from hpc_dl.errors import DataError, OptionError
 from hpc_dl.launch.processes import die_with_parent
@@ -25,6 +25,8 @@ from hpc_dl.launch.slurm.wrapper_scripts import outlive_sigterm
 #: The script that the supervisor runs, and the one for a command that cannot use the worker.
 STEP_SCRIPT = Path("slurm", "step.sh")
 COMMAND_SCRIPT = Path("slurm", "command.sh")
+#: Has an entry for each start of a job that has supervised a command in the run directory.
+STARTS = Path("slurm", "starts")
 #: Without `exec`, the save is requested this many seconds before the time limit, or when a
 #: quarter of a shorter job's time is left.
 CLOCK_SECONDS = 300
@@ -65,7 +67,7 @@ def supervise(
         folder = job.folder if os.access(job.folder, os.W_OK) else os.curdir
         run = Path(folder, "runs", f"{name}-{environ['SLURM_JOB_ID']}")
     run = run.absolute()
-    earlier_jobs = _check_run_directory(run, job)
+    earlier_jobs = _check_run_directory(run, environ)
     started = user_command.with_launcher(command, environ)
     started = user_command.with_worker(started) or started
     user_command.set_defaults(started, environ)
@@ -75,6 +77,7 @@ def supervise(
     # The files of a job that is still running there must not be replaced.
     supervisor.create(arguments).claim_run_directory()
     try:
+        _claim_start(run, job)
         if job.number not in earlier_jobs:
             # As under plain sbatch, a new job runs its command even if an earlier one has finished.
             forget_ending(str(run))
@@ -98,7 +101,7 @@ def supervise(
     os.execve(sys.executable, [sys.executable, "-IS", supervisor.__file__, *arguments], environ)
 
 
-def _check_run_directory(run: Path, job: BatchJob) -> tuple[str, ...]:
+def _check_run_directory(run: Path, environ: Mapping[str, str]) -> tuple[str, ...]:
     """Refuse a run directory that has another purpose, and return the jobs that have used it."""
     if not os.path.exists(run / record.SUBMIT):
         return ()
@@ -108,12 +111,25 @@ def _check_run_directory(run: Path, job: BatchJob) -> tuple[str, ...]:
             f"{run} is a run of `hpc-dl submit`; continue it with `hpc-dl resume`, or pass a "
             "different --run-dir"
         )
-    if job.start in _start_durations(run):
+    parent = environ.get(SUPERVISED_JOB, "")
+    # A training may submit its own continuation, so this is no error.
+    if parent == earlier.settings.get("job_id") and parent != environ["SLURM_JOB_ID"]:
+        supervisor.write(
+            f"this job continues the run of job {earlier.jobs[-1]}, which has submitted it. For a "
+            "run of its own, unset HPC_DL_RUN_DIR before that sbatch command"
+        )
+    return earlier.jobs
+
+
+def _claim_start(run: Path, job: BatchJob) -> None:
+    """Refuse a second command in this start of the job, even if both begin at the same moment."""
+    try:
+        (run / STARTS / f"{job.number}.{job.start}").mkdir(parents=True)
+    except FileExistsError:
         raise OptionError(
             f"this job has already supervised a command in {run}; give each command its own "
             "--run-dir, or better, its own job"
-        )
-    return earlier.jobs
+        ) from None
 
 
 def _start_durations(run: Path) -> dict[int, float]:

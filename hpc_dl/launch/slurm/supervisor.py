@@ -231,7 +231,10 @@ class Supervisor:
             except FileExistsError:
                 pass
             except OSError as error:
-                write(f"cannot write to {self.options.run}: {error.strerror}")
+                write(
+                    f"cannot write to {self.options.run}: {error.strerror}; start the job in a "
+                    "directory of your own, or pass another --run-dir"
+                )
                 sys.exit(1)
             try:
                 owner = os.readlink(claim)

@@ -172,3 +172,25 @@ def test_an_inherited_cpu_binding_gets_a_warning(binding, masks, option, warns, 
     environ = {"SLURM_CPU_BIND": binding, "SLURM_CPU_BIND_LIST": masks}
     supervised_run._describe_command(["srun", option, "python", "-m", WORKER], Path(), environ)
     assert ("inherited the CPU binding 0x1" in "".join(capfd.readouterr())) == warns
+
+
+@pytest.mark.parametrize(
+    ("job", "folder", "expected"),
+    [
+        ("7", ".", "HPC_DL_RUN_DIR=run sbatch SCRIPT"),
+        ("7", "src", "HPC_DL_RUN_DIR={here}/run sbatch SCRIPT"),
+        ("7_3", ".", "HPC_DL_RUN_DIR=run sbatch --array=3 SCRIPT"),
+    ],
+)
+def test_the_advice_continues_only_this_run(job, folder, expected, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    run = Path("run")
+    run.mkdir()
+    record.Record((job,), (), "", record.OWN_SCRIPT, {}, folder=str(tmp_path / folder)).write(run)
+    assert record.resume_command(run) == expected.format(here=tmp_path)
+
+
+def test_a_log_that_went_to_no_file_is_not_waited_for(tmp_path):
+    record.Record(("1",), ("train.py",), "", record.OWN_SCRIPT, {}).write(tmp_path)
+    done = CliRunner().invoke(main, ["logs", str(tmp_path)])
+    assert "output went to no file" in done.output
