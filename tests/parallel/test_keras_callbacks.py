@@ -220,7 +220,8 @@ def test_a_loop_of_the_script_may_call_the_callbacks(rows):
     assert int(net.optimizer.iterations) == 1
 
 
-def test_a_training_function_of_the_script_may_take_several_batches(rows):
+@pytest.mark.parametrize("is_assigned", [False, True])
+def test_a_training_function_of_the_script_may_take_several_batches(rows, is_assigned):
     if keras.backend.backend() != "tensorflow":
         pytest.skip("only there does the function read the iterator")
     import tensorflow as tf
@@ -231,11 +232,24 @@ def test_a_training_function_of_the_script_may_take_several_batches(rows):
     def make_train_function(force=False):
         net.train_function = lambda batches: [net.train_step(next(batches)) for _ in "ab"][-1]
 
-    net.make_train_function = make_train_function
+    if is_assigned:
+        make_train_function()
+    else:
+        net.make_train_function = make_train_function
     callbacks = [hvd.callbacks.MetricAverageCallback()]
     data = tf.data.Dataset.from_tensors(tuple(shard(0, rows))).repeat()
     net.fit(data, steps_per_epoch=2, shuffle=False, verbose=0, callbacks=callbacks)
     assert int(net.optimizer.iterations) == 4
+
+
+def test_looking_at_a_sparse_batch_does_not_make_it_dense():
+    if keras.backend.backend() != "torch":
+        pytest.skip("only there does Keras pass a sparse tensor of torch on")
+    import torch
+
+    from hpc_dl.keras.callbacks.batches import digest_as_number
+
+    assert digest_as_number((torch.eye(2).to_sparse(), torch.ones(2))) == 0
 
 
 def test_different_numbers_of_batches_are_an_error_before_the_first(rows):

@@ -532,6 +532,27 @@ def test_plain_fit_resumes_a_sequence_that_augments_and_shuffles(package, folder
     assert "not reproducible" not in caplog.text
 
 
+def test_a_resume_keeps_the_lines_of_other_runs_in_an_appended_log(folder):
+    log = folder / "log.csv"
+
+    def train(crash=None):
+        completed_fits.clear()
+        callbacks = [
+            hvd.callbacks.CheckpointCallback(folder / "run", every_steps=1),
+            logger := keras.callbacks.CSVLogger(log, append=True),
+            Crash.of(keras)(crash, logger),
+        ]
+        hvd.fit(network(), *samples(8), epochs=4, verbose=0, callbacks=callbacks)
+
+    with pytest.raises(CrashError):
+        train(crash=(2, 0))
+    if hvd.rank() == 0:
+        with log.open("a") as file:
+            file.write("another run\n")
+    train()
+    assert "another run" in log.read_text()
+
+
 def test_a_finished_fit_keeps_the_lines_of_a_later_one(folder):
     def train():
         completed_fits.clear()

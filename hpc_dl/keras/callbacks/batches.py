@@ -61,20 +61,28 @@ def take_batches(model: Any, iterator: Iterator[Any]) -> list[Any]:
     return [next(iterator), *itertools.islice(iterator, more)]
 
 
-def digest_of(values: Any) -> str:
-    """Return a hash of a nested structure of tensors and plain values."""
+def _leaves(values: Any) -> list[Any]:
     if backend.NAME == "tensorflow":
         import tensorflow as tf
 
-        leaves = tf.nest.flatten(values, expand_composites=True)
-    else:
-        # On JAX, the last batches of an epoch may come in a kind of list that counts as a leaf.
-        values = list(values) if isinstance(values, list) else values
-        leaves = [
-            backend.dense(x) if hasattr(x, "is_sparse") else x for x in keras.tree.flatten(values)
-        ]
+        return list(tf.nest.flatten(values, expand_composites=True))
+    # On JAX, the last batches of an epoch may come in a kind of list that counts as a leaf.
+    values = list(values) if isinstance(values, list) else values
+    return list(keras.tree.flatten(values))
+
+
+def _is_sparse(leaf: Any) -> bool:
+    """Return whether a value is a sparse array of torch, SciPy or JAX."""
+    is_of_torch = getattr(leaf, "is_sparse", False) or getattr(leaf, "is_sparse_csr", False)
+    return bool(is_of_torch) or hasattr(leaf, "todense")
+
+
+def digest_of(values: Any) -> str:
+    """Return a hash of a nested structure of tensors and plain values."""
     digest = xxhash.xxh3_64()
-    for leaf in leaves:
+    for leaf in _leaves(values):
+        if backend.NAME != "tensorflow" and hasattr(leaf, "is_sparse"):
+            leaf = backend.dense(leaf)
         if hasattr(leaf, "toarray"):  # A PyDataset may return a sparse matrix of SciPy.
             leaf = leaf.toarray()
         array = np.asarray(backend.to_numpy(leaf) if keras.ops.is_tensor(leaf) else leaf)
@@ -86,6 +94,8 @@ def digest_of(values: Any) -> str:
 def digest_as_number(batch: Any) -> int:
     """Return a hash of a batch that a float64 holds exactly, or 0 if it cannot be read."""
     try:
-        return 0 if batch is None else int(digest_of(batch)[:12], 16)
+        if batch is None or any(map(_is_sparse, _leaves(batch))):  # It may be too large if dense.
+            return 0
+        return int(digest_of(batch)[:12], 16)
     except Exception:  # A batch may hold any object, and looking at it must not fail the script.
         return 0

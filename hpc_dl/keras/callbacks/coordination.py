@@ -139,6 +139,8 @@ class FitCoordinator(Callback):
         self._compares_batches = False
         """Whether the ranks have yet to compare their first batches."""
         self._first_batch: int | None = None
+        self._had_train_function = False
+        """Whether the model had one before ``fit``, which the script may have assigned."""
         self._process_set = process_set
         self._group: Group | None = None
         self._distributions: list[OptimizerWrapper] = []
@@ -150,6 +152,11 @@ class FitCoordinator(Callback):
         self._checked_at = self._check_seconds = 0.0
         self._initial_seeds: Seeds | None = None
         """The seeds before the first step, until `_warn_of_omissions` has compared them."""
+
+    def set_model(self, model: keras.Model) -> None:
+        """Attach the callback to a model, before ``fit`` builds its training function."""
+        super().set_model(model)
+        self._had_train_function = getattr(model, "train_function", None) is not None
 
     def on_train_begin(self, logs: Any = None) -> None:
         """Check that all ranks have the same number of batches, if Keras knows it.
@@ -212,7 +219,7 @@ class FitCoordinator(Callback):
         """Note the digest of the first batch."""
         if self._compares_batches and self._first_batch is None:
             self._first_batch = 0
-            if _has_usual_train_function(self._model):
+            if not self._had_train_function and _has_usual_train_function(self._model):
                 observe_next_batch(self._model, self._note_first_batch)
 
     def _note_first_batch(self, batch: Any) -> None:

@@ -27,8 +27,12 @@ def log_lengths(callbacks: list[Any], model: Any) -> list[tuple[str, int]]:
 
 
 def cut_logs(callbacks: list[Any], model: Any, lengths: Iterable[Sequence[Any]]) -> None:
-    """Remove the epochs that an unfinished fit has logged after its checkpoint, and will repeat."""
-    own = {str(logger.filename) for logger in _loggers(callbacks, model)}
+    """Remove the epochs that an unfinished fit has logged after its checkpoint, and will repeat.
+
+    A log with ``append=True`` is kept, because other runs may have added their lines meanwhile.
+    Call this before `append_to_logs`.
+    """
+    own = {str(logger.filename) for logger in _loggers(callbacks, model) if not logger.append}
     for name, length in lengths:
         if name in own and os.path.isfile(name) and os.path.getsize(name) > length:
             os.truncate(name, length)

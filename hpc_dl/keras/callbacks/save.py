@@ -238,9 +238,9 @@ class _StepReporter(Callback):
         progress = fit_progress(model)
         saved = progress.state or {}
         self._saved = saved if progress.is_restored or saved.get("is_partial") else {}
-        self._loggers = append_to_logs(self._others, model) if self._saved else []
         if progress.is_restored and not saved.get("has_ended"):
             cut_logs(self._others, model, saved.get("log_lengths", ()))
+        self._loggers = append_to_logs(self._others, model) if self._saved else []
         if progress.is_restored and self._done:
             skip_broadcasts(self._others)
         if self._saved.get("has_ended"):  # The callbacks reset what they reset for any new fit.
