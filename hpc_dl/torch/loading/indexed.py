@@ -158,7 +158,8 @@ class IndexedBatches:
         if explicit.get("replacement") and "weights" not in options:
             warn(
                 "replacement=True is ignored without weights=. To draw uniformly with "
-                "replacement, pass sampler=RandomSampler(dataset, replacement=True)"
+                "replacement, pass sampler=RandomSampler(dataset, replacement=True)",
+                kind="settings",
             )
         return options
 
@@ -391,7 +392,7 @@ class _Settings:
             )
             if name in ("weights", "batch_size"):
                 raise OptionError(message)
-            warn(message)
+            warn(message, kind="settings")
 
 
 def _are_equal(first: object, second: object) -> bool:

@@ -292,8 +292,8 @@ class _Batches(Iterator[Any]):
 
     def __next__(self) -> Any:
         if self._failure:
-            raise OptionError(
-                f"this iterator cannot continue after {self._failure}; create a new one"
+            self._report_failure(
+                f"the loader's iterator cannot continue after {self._failure}; create a new one"
             )
         try:
             batch = next(self._batches)
@@ -307,6 +307,9 @@ class _Batches(Iterator[Any]):
             batch.reraise()
         return batch
 
+    def _report_failure(self, message: str) -> None:
+        raise OptionError(message)
+
     def close(self) -> None:
         """End the pass, and shut its workers down."""
         self._batches.close()
@@ -319,8 +322,15 @@ class _EpochBatches(_Batches):
         super().__init__(batches)
         self._loader = loader
 
+    def _report_failure(self, message: str) -> None:
+        # A script may catch errors until StopIteration, and then begin the next epoch.
+        warn(f"{message}. The rest of its epoch is skipped", kind="data")
+
     def __len__(self) -> int:
-        return len(self._loader)
+        try:
+            return len(self._loader)
+        except Exception as error:  # list() asks for the length, and ignores only a TypeError.
+            raise TypeError(f"the length of the loader is unknown: {error!r}") from error
 
     def __bool__(self) -> bool:
         return True  # A stream may have no length.

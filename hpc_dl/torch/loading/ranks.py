@@ -44,5 +44,8 @@ def job_rank() -> int:
 
 
 def warn(message: str, kind: str = "position") -> None:
-    """Log a warning about the script's use of a loader, once and on rank 0."""
+    """Log a warning about the script's use of a loader, once and on rank 0.
+
+    A warning of the default kind makes ``hpc-dl rehearse`` report an inexact resume.
+    """
     warn_of_omission(kind, message, job_rank())

@@ -101,7 +101,9 @@ class StreamBatches:
         if remainder == "drop" and self.size > 1 and not is_shared(self.size):
             warn(
                 f"remainder='drop' is ignored for an IterableDataset with size={self.size}, "
-                "because it is unknown which ranks of the job read it. Make its shards equally long"
+                "because it is unknown which ranks of the job read it. Make its shards equally "
+                "long",
+                kind="remainder",
             )
         if loader.persistent_workers and self._rank == 0:
             log.warning(
@@ -195,7 +197,7 @@ class StreamBatches:
                 "from your loop, as with set_epoch(), and seed its shuffling with that"
             )
             # Without the collective, only this rank knows.
-            warn_of_omission("position", message, self._rank if self._ends_together else 0)
+            warn_of_omission("stream", message, self._rank if self._ends_together else 0)
         return bool(flags[0])
 
     def _check_beginning(self, ahead: _Ahead, trains: bool) -> None:
@@ -212,7 +214,8 @@ class StreamBatches:
                 warn(
                     "each epoch begins with the same batches of the IterableDataset and ends "
                     "early, so the rest is never trained on. Tell the stream the epoch, or take "
-                    "all steps from one iterator, loader.endless()"
+                    "all steps from one iterator, loader.endless()",
+                    kind="data",
                 )
             self._unfinished = (self.epoch, digests) if digests else None
 

@@ -4,7 +4,6 @@ import copy
 import dataclasses
 import hashlib
 import inspect
-import io
 import pickle
 from collections import UserDict
 from collections.abc import Iterator, MutableMapping
@@ -23,6 +22,8 @@ from hpc_dl.torch.loading.workers import failed_batch
 
 #: Hashing a batch can take half as long as reading it, so after the first few only these are.
 _HASH_EVERY = 32
+#: Larger contents are not hashed. Each sample may refer to the whole dataset.
+_MOST_HASHED_BYTES = 1 << 28
 #: A worker yields this to pass its turn on.
 NOTHING = "nothing"
 #: A worker yields this if the batches that it has skipped are not those of the saved run.
@@ -119,8 +120,10 @@ class StreamReader(data.IterableDataset[Any]):
                     done = replace(done, errors=done.errors + 1)
                 has_drawn = before is not None and (has_drawn or not before.are_current())
             # The loader reads ahead, and a stream may refill the buffer that it has yielded.
-            if info is None and self._collate is not data.default_collate:
-                batch = batch if isinstance(batch, FailedBatch) else _copied(batch)
+            is_own = info is not None or self._collate is data.default_collate
+            if not is_own and not isinstance(batch, FailedBatch):
+                with suppress(Exception):  # A class with its own constructor may refuse a copy.
+                    batch = _copied(batch)
             state = copy.deepcopy(dataset.state_dict()) if self._uses_state else None
             done = replace(done, batches=number + 1, state=state)
             yield NotedBatch(batch, Note(worker, done, has_drawn))
@@ -200,29 +203,53 @@ def _copied(batch: Any) -> Any:
             for key, value in batch.items():
                 result[key] = _copied(value)
         return result
-    if dataclasses.is_dataclass(batch) and hasattr(batch, "__dict__"):
+    has_identity = type(batch).__eq__ is object.__eq__  # A copy would not find it in a dict.
+    if dataclasses.is_dataclass(batch) and hasattr(batch, "__dict__") and not has_identity:
         instance = copy.copy(batch)
         vars(instance).update(_copied(vars(batch)))
         return instance
     return batch
 
 
+class _HashingFile:
+    """Hashes what is written to it, and raises ``OverflowError`` beyond `_MOST_HASHED_BYTES`."""
+
+    def __init__(self) -> None:
+        self.digest = hashlib.blake2b(digest_size=8)
+        self._size = 0
+
+    def check_room(self, nbytes: int) -> None:
+        if self._size + nbytes > _MOST_HASHED_BYTES:
+            raise OverflowError("the batch is too large to hash")
+
+    def write(self, content: bytes, /) -> None:
+        self.check_room(len(content))
+        self._size += len(content)
+        self.digest.update(content)
+
+
 class _ValuePickler(pickle.Pickler):
     """Pickles tensors by their values, whereas torch includes the addresses of their storages."""
 
+    def __init__(self, file: _HashingFile):
+        super().__init__(file, protocol=4)  # A digest must not depend on the version of Python.
+        self._file = file
+
     def persistent_id(self, value: object) -> bytes | None:
+        if isinstance(value, torch.Tensor | np.ndarray):
+            self._file.check_room(value.nbytes)  # Pickling would read all of a mapped file.
         if not isinstance(value, torch.Tensor):
             return None
         return value.detach().cpu().contiguous().view(-1).view(torch.uint8).numpy().tobytes()
 
 
 def digest_of(batch: object) -> str:
-    """Return a hash of a batch's contents, or an empty string if they cannot be serialized."""
-    content = io.BytesIO()
+    """Return a hash of a batch's contents, or an empty string if they are too large or opaque."""
+    content = _HashingFile()
     pickler = _ValuePickler(content)
     pickler.fast = True  # Otherwise it matters whether equal strings are one object.
     try:
         pickler.dump(batch)
     except Exception:  # A batch may be any object, and looking at it must not fail the script.
         return ""
-    return hashlib.blake2b(content.getbuffer(), digest_size=8).hexdigest()
+    return content.digest.hexdigest()

@@ -1,6 +1,8 @@
 """Where ``hvd.DataLoader`` goes beyond torch's: seeds, long epochs, warnings and refusals."""
 
+import collections
 import copy
+import dataclasses
 import itertools
 import random
 import threading
@@ -217,9 +219,62 @@ def test_a_copy_of_a_streams_batch_keeps_its_attributes():
         assert batch == {"x": None}
 
 
+class TupleBatch(collections.namedtuple("TupleBatch", "x")):
+    def __new__(cls, samples, scale):
+        return super().__new__(cls, torch.tensor(samples) * scale)
+
+
+class OrderedBatch(collections.OrderedDict):
+    def __init__(self, samples, scale):
+        super().__init__(x=torch.tensor(samples) * scale)
+
+
+@pytest.mark.parametrize("kind", [TupleBatch, OrderedBatch])
+def test_a_streams_batch_may_have_its_own_constructor(kind):
+    loader = Loader(Stream(lambda: range(3)), collate_fn=partial(kind, scale=2))
+    assert [type(batch) for batch in loader] == [kind] * 3
+
+
+def test_a_dataclass_in_a_streams_batch_keeps_its_identity():
+    @dataclasses.dataclass(eq=False)
+    class Task:
+        name: str
+
+    task = Task("translate")
+    assert list(Loader(Stream(lambda: [{"task": task}]), None)) == [{"task": task}]
+
+
+def test_samples_that_refer_to_the_whole_dataset_need_no_memory():
+    table = np.zeros(1 << 20, np.float32)
+    stream = Stream(lambda: [(table, row) for row in range(128)])
+    tracemalloc.start()
+    try:
+        assert list(Loader(stream, 128, collate_fn=len)) == [128]
+        assert tracemalloc.get_traced_memory()[1] < 16 * table.nbytes
+    finally:
+        tracemalloc.stop()
+
+
+def test_an_iterator_can_be_listed_whatever_the_length_of_its_stream_raises():
+    class Unsized(Stream):
+        def __len__(self):
+            raise NotImplementedError
+
+    assert flat(list(iter(Loader(Unsized(lambda: range(3)))))) == [0, 1, 2]
+
+
 @pytest.mark.system
-def test_an_iterator_does_not_report_its_end_after_a_timeout():
+def test_an_epoch_ends_with_a_warning_after_a_timeout():
     batches = iter(Loader(Simulator(4, partial(time.sleep, 3)), timeout=0.1, **FORK))
+    with pytest.raises(RuntimeError, match="timed out"):
+        next(batches)
+    assert next(batches, None) is None
+    assert "The rest of its epoch is skipped" in warnings()
+
+
+@pytest.mark.system
+def test_an_endless_iterator_does_not_report_its_end_after_a_timeout():
+    batches = Loader(Simulator(4, partial(time.sleep, 3)), timeout=0.1, **FORK).endless()
     with pytest.raises(RuntimeError, match="timed out"):
         next(batches)
     with pytest.raises(OptionError, match=r"cannot continue after .*timed out"):
