@@ -252,7 +252,7 @@ def _started_over(
         # one epoch, they are recognized by changing in every step.
         # So is a batch that is a dict of tensors.
         never_returns = is_initial == sorted(is_initial, reverse=True)
-        is_of_step = (is_one_epoch or is_weights) and not is_initial[1]
+        is_of_step = (is_one_epoch or is_weights) and not any(is_initial[1:2])
         has_changed = expected.variables[key].text != initial
         if is_initial[0] and never_returns and has_changed and not is_of_step:
             yield key, (variable, expected.variables[key].text)

@@ -6,7 +6,7 @@ import os
 import random
 import sys
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from typing import Any
 
 import numpy as np
@@ -52,31 +52,33 @@ def hash_samples(dataset: Any, report: Callable[[str], None]) -> None:
 
     def run() -> None:
         with suppress(Exception):  # A dataset may fail in any way, as one on a GPU does here.
+            _reopen_files()
             sys.modules["torch"].set_num_threads(1)
             digest = _hash(dataset)
             if digest and digest == _hash(dataset):
                 report(digest)
 
-    with _offsets_kept():
-        process = multiprocessing.get_context("fork").Process(target=run, daemon=True)
-        process.start()
-        process.join(_SECONDS)
-        process.kill()
-        process.join()
+    if multiprocessing.current_process().daemon:  # A loader's worker may have no children.
+        return
+    process = multiprocessing.get_context("fork").Process(target=run, daemon=True)
+    process.start()
+    process.join(_SECONDS)
+    process.kill()
+    process.join()
 
 
-@contextmanager
-def _offsets_kept() -> Iterator[None]:
-    """Restore the positions in the files that are open for reading, which a fork shares."""
-    offsets = {}
+def _reopen_files() -> None:
+    """Give a forked process its own positions in the readable files, which it would share."""
     for descriptor in map(int, os.listdir("/proc/self/fd")):
-        with suppress(OSError):  # It is a pipe, or the directory that was just listed.
-            if fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_ACCMODE == os.O_RDONLY:
-                offsets[descriptor] = os.lseek(descriptor, 0, os.SEEK_CUR)
-    yield
-    for descriptor, offset in offsets.items():
-        with suppress(OSError):
-            os.lseek(descriptor, offset, os.SEEK_SET)
+        path = f"/proc/self/fd/{descriptor}"
+        if descriptor in (1, 2) or not os.path.isfile(path):
+            continue
+        flags = fcntl.fcntl(descriptor, fcntl.F_GETFL) & (os.O_ACCMODE | os.O_APPEND)
+        if flags & os.O_ACCMODE != os.O_WRONLY:
+            own = os.open(path, flags)
+            os.lseek(own, os.lseek(descriptor, 0, os.SEEK_CUR), os.SEEK_SET)
+            os.dup2(own, descriptor)
+            os.close(own)
 
 
 def _hash(dataset: Any) -> str:

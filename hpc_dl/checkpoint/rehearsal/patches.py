@@ -74,9 +74,12 @@ def observe_evaluate(keras: Any, observe: Callable[[str, bool], None]) -> None:
         callbacks = given.get("callbacks") or ()
         # fit() passes its list on to the validation.
         is_validation = hasattr(callbacks, "callbacks")
+        callbacks = getattr(callbacks, "callbacks", callbacks)
+        if not isinstance(callbacks, list | tuple):  # Keras accepts a single callback.
+            callbacks = [callbacks]
         is_combined = any(
             is_validation or x._in_evaluate
-            for x in getattr(callbacks, "callbacks", callbacks)
+            for x in callbacks
             if hasattr(x, "_in_evaluate")  # It is a MetricAverageCallback.
         )
         observe("" if is_combined else _hash_rows(given.get("x")), is_combined)

@@ -69,7 +69,7 @@ class Recorder:
         if observer.running is not None:
             observer.running.gradients = self._gradients
         watch_loaders()
-        at_clean_exit(self._write_warnings)
+        at_clean_exit(self._write_late_warnings)
         self.schedulers: list[object] = []
         """The learning rate schedulers that the running trainer saves."""
         self.replays_all = False
@@ -164,6 +164,11 @@ class Recorder:
                 with suppress(FileNotFoundError):  # The rehearsal has ended.
                     write_event(self._folder, 0, "warning", [kind, message])
 
+    def _write_late_warnings(self) -> None:
+        """Record the first start's warnings after its last step. They cannot concern a resume."""
+        if self._plan.saves:
+            self._write_warnings()
+
     def _begin_stage(self, owner: object) -> None:
         """Begin the series of saves again for a new checkpointer or trainer."""
         for earlier in self._owners:  # Its checkpoints lack whatever changes from now on.
@@ -209,7 +214,7 @@ class Recorder:
                 write_event(self._folder, rank, "result", {str(directory): hashes})
 
         record()
-        self._write_warnings()
+        self._write_late_warnings()
         self._closed += 1
         if self._closed <= RESUMED_STAGES:  # The models of many folds would fill the GPU.
             at_clean_exit(record)

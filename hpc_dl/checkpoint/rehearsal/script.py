@@ -92,7 +92,14 @@ def _is_of_script(value: object) -> bool:
     return bool(file and not is_library(file) and kind.__dictoffset__)
 
 
-def _text(value: Any) -> str:
+def _text(value: object) -> str:
+    try:
+        return _read(value)
+    except Exception:  # A variable may hold anything, and looking at it must not fail the script.
+        return _OTHER
+
+
+def _read(value: Any) -> str:
     kind = type(value)
     if value is None or issubclass(kind, int | float | np.number | np.bool_):
         return str(value)

@@ -220,7 +220,8 @@ def _explain(
     new = actual[rank][position]
     remedies = ADVICE[old.loop]
     warnings = dict.fromkeys(first[0].warnings + second[0].warnings)
-    named = causes or [f"Likely cause: {text}" for kind, text in warnings if kind == "untracked"]
+    suspects = [text for kind, text in warnings if kind in ("untracked", "stream")]
+    named = causes or [f"Likely cause: {text}" for text in suspects]
     opening = f"After a resume from {step_name(first[0].steps[saved - 1])}"
     description = _describe(differences, expected, actual)
 
