@@ -203,7 +203,8 @@ def _copied(batch: Any) -> Any:
             for key, value in batch.items():
                 result[key] = _copied(value)
         return result
-    has_identity = type(batch).__eq__ is object.__eq__  # A copy would not find it in a dict.
+    kind: type[object] = type(batch)
+    has_identity = kind.__eq__ is object.__eq__  # A copy would not find it in a dict.
     if dataclasses.is_dataclass(batch) and hasattr(batch, "__dict__") and not has_identity:
         instance = copy.copy(batch)
         vars(instance).update(_copied(vars(batch)))
