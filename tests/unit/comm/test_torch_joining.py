@@ -29,7 +29,9 @@ def server(monkeypatch):
 @pytest.fixture
 def join(server):
     def join(rank, key=KEY, size=2):
-        client = torch_store.open_store("127.0.0.1", server.port, size, False)
+        # A test's short timeout is meant for the rendezvous. Connecting may take longer.
+        client = dist.TCPStore("127.0.0.1", server.port, size, False, timedelta(seconds=60), False)
+        client.set_timeout(torch_store.START_TIMEOUT)
         return join_once(JobIdentity(client, rank, size, key))
 
     return join
