@@ -10,7 +10,7 @@ from released.release import VERSIONS
 pytestmark = pytest.mark.system
 
 
-RELEASES = ["92707bf", "91a63e8", "9791634", "0.2.0", *VERSIONS, "0.6.0"]
+RELEASES = ["92707bf", "91a63e8", "9791634", "0.2.0", *VERSIONS]
 
 
 @pytest.fixture(params=RELEASES)
