@@ -28,6 +28,8 @@ SMALL, LARGEST = 4 << 10, 16 << 20
 ENOUGH = 0.02
 #: The repetitions of a short collective, since the machine may be busy.
 REPEATS = 8
+#: The repetitions of a long collective. One lost packet can make a short one look long.
+MIN_REPEATS = 3
 #: The approximate number of elements on which exchanges are measured, which exceeds the caches.
 ELEMENTS = 1 << 22
 #: The number of times that an exchange is timed.
@@ -120,10 +122,10 @@ def timed(comm: Communicator, call: Callable[[], object], device: Any = None) ->
     """
     call()
     shortest = np.inf
-    for _ in range(REPEATS):
+    for count in range(1, REPEATS + 1):
         comm.barrier()
         shortest = min(shortest, seconds_of(call, device))
-        if slowest(comm, shortest)[0] > ENOUGH:  # Noise does not matter at this duration.
+        if count >= MIN_REPEATS and slowest(comm, shortest)[0] > ENOUGH:
             break
     return slowest(comm, shortest)[0]
 

@@ -113,7 +113,8 @@ MODELS = st.lists(st.sampled_from([(256, 192), (64, 64), (70,)]), max_size=5).ma
 @pytest.mark.parametrize("size", [1, 2, 3, 4])
 def test_bytes_are_those_that_the_engine_counts(spec: str, size: int) -> None:
     def main(comm: Communicator) -> int:
-        policy = everything(spec)
+        # The prediction is for the steps after the warm-up.
+        policy = everything("eden:warmup=0" if spec == "eden" else spec)
         reducer = make_reducer(comm, (W,), Op.AVERAGE, 1 << 20, policy=policy)
         (view,) = reducer.views().values()
         view[:] = np.random.default_rng(comm.rank).standard_normal(len(view), np.float32)
@@ -407,6 +408,33 @@ def test_measuring_finds_the_line_that_there_is(
         # What is cut in shares is rounded.
         assert line.start == pytest.approx(start, abs=1e-9 + 4 * rate, rel=1e-6)
         assert line.rate == pytest.approx(expected_rate, abs=1e-15, rel=1e-3)
+
+
+@pytest.mark.parametrize("rate", [1e-9, 8e-8])
+def test_two_delayed_collectives_do_not_change_a_line(
+    rate: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A lost packet or a descheduled rank takes longer than a whole measurement."""
+
+    class Delayed(Comm):
+        calls = 0
+        delayed = range(0)
+
+        def _take(self, nbytes: int, received: int = 0) -> None:
+            super()._take(nbytes, received)
+            self._clock.now += 0.2 * (self.calls in self.delayed)
+            self.calls += 1
+
+    clock = Clock()
+    pretend(monkeypatch, clock)
+    undisturbed = Delayed(4, clock, 1e-4, rate)
+    measure_network(undisturbed)  # type: ignore[arg-type]
+    for first in range(undisturbed.calls):
+        comm = Delayed(4, clock, 1e-4, rate)
+        comm.delayed = range(first, first + 2)
+        found = measure_network(comm)  # type: ignore[arg-type]
+        for line in (found.allreduce, found.alltoall, found.allgather):
+            assert line.rate == pytest.approx(rate, rel=1e-3), first
 
 
 @pytest.mark.parametrize("size", [2, 64, 1000])
