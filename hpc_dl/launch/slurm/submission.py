@@ -24,7 +24,14 @@ from hpc_dl.launch.slurm import arrays, jobs, record, relocation, supervisor, va
 from hpc_dl.launch.slurm.command import check_command
 from hpc_dl.launch.slurm.programs import call
 from hpc_dl.launch.slurm.record import Record
-from hpc_dl.launch.slurm.render import JobSpec, home, log_name, render, used_settings
+from hpc_dl.launch.slurm.render import (
+    JobSpec,
+    home,
+    log_name,
+    render,
+    used_settings,
+    warn_short_time,
+)
 from hpc_dl.launch.slurm.resources import SHORT_OPTIONS, drop_unfit_masks, parse_option, resolve
 from hpc_dl.launch.slurm.resources import apply_sbatch_arguments as apply_sbatch_arguments
 from hpc_dl.launch.slurm.run_changes import RunChanges
@@ -341,6 +348,9 @@ def resume(
             revised = _revise(run, saved, arguments, given or {}, former)
             for warning in revised.warnings:
                 warn(warning)
+            is_retimed = bool({"time", "warn_seconds"} & set(given or {}))
+            if is_retimed and (short := warn_short_time(merge(revised.record.settings))):
+                warn(short)
             backups = (f"slurm/job-{n}.sbatch" for n in itertools.count(len(saved.jobs)))
             backup = next(name for name in backups if not (run / name).exists())
             shutil.copy2(run / record.SCRIPT, changes.replace(backup))

@@ -233,6 +233,12 @@ def test_a_short_time_limit_is_reported(here: Path) -> None:
     assert "is short" not in hpc_dl("submit", "train.py", "--time", "10").output
 
 
+def test_a_short_time_limit_of_a_resumed_run_is_reported(here: Path) -> None:
+    hpc_dl("submit", "train.py", "--time", "10", "--run-dir", "run")
+    (here / "101").write_text("CANCELLED\n")
+    assert "--time 3 is short" in hpc_dl("resume", "run", "--time", "3").output
+
+
 def test_suggested_commands_can_be_pasted(here: Path) -> None:
     done = hpc_dl("submit", "train.py", "--run-dir", "my run")
     assert "hpc-dl status 'my run'\n  hpc-dl logs -f 'my run'" in done.output
