@@ -6,7 +6,7 @@ from pathlib import Path
 
 import click
 
-from hpc_dl.cli.run_status import find_run, is_launched, jobs_of
+from hpc_dl.cli.run_status import find_runs, is_launched, jobs_of
 from hpc_dl.errors import HpcDlError, OptionError
 from hpc_dl.launch.slurm import jobs, record, relocation
 from hpc_dl.launch.slurm.cancellation import save_before_cancel
@@ -36,6 +36,7 @@ def command(run: str) -> None:
       hpc-dl cancel 4711
     """
     folder = Path(run)
+    record.refuse_partial_copy(folder)
     if is_launched(folder) and not record.is_task(folder):
         raise OptionError(
             f"{run} was not started by `hpc-dl submit` or `supervise`. To stop it, press Ctrl-C in "
@@ -60,7 +61,7 @@ def command(run: str) -> None:
                 partial(signal.signal, number, signal.SIG_DFL)
             )
     try:
-        save_before_cancel(find_run(run), found, say)
+        save_before_cancel(find_runs(run), found, say)
     except (HpcDlError, KeyboardInterrupt) as error:
         say(f"not waiting for a save: {str(error) or 'interrupted'}")
     finally:

@@ -273,8 +273,18 @@ def no_run_error() -> OptionError:
     return OptionError(
         f"there is no run in {Path.cwd() / 'runs'}. A job of `hpc-dl supervise` has a run only "
         "once it has started; until then, use squeue. Otherwise, change to the directory from "
-        "which the job was started, or name its run directory"
+        f"which the job was started, or name its run directory{_describe_private()}"
     )
+
+
+def _describe_private() -> str:
+    """Return a sentence that names a directory in which ./runs may hide a run from this user."""
+    folder = Path("runs")
+    if os.access(folder, os.R_OK | os.X_OK):
+        private = sorted(run for run in folder.glob("*/") if not os.access(run, os.X_OK))
+    else:
+        private = [folder] if os.path.isdir(folder) else []
+    return f". You may not read {private[0]}; ask its owner to run this command" if private else ""
 
 
 def is_directory(named: str) -> bool:
@@ -300,21 +310,45 @@ def find_run(named: str | None) -> Path:
     If nothing was submitted, the default is the newest launched run.
 
     Raises:
-        OptionError: There is no such run.
+        OptionError: There is no such run, or the ID stands for several.
     """
-    known = record.runs(Path("runs"))
     if named is None:
-        known = known or launched_runs(Path("runs"))
+        known = record.runs(Path("runs")) or launched_runs(Path("runs"))
         if not known:
             raise no_run_error()
         return known[0]
+    first, *others = find_runs(named)
+    if others:
+        task = record.read_summary(first).jobs[-1]
+        raise OptionError(
+            f"job {named} is an array, and each of its tasks has a run of its own; name one task, "
+            f"such as {task}"
+        )
+    return first
+
+
+def find_runs(named: str) -> list[Path]:
+    """Return the run with this path or job ID, or the runs of a supervised array's tasks.
+
+    Raises:
+        OptionError: There is no such run.
+    """
     if is_directory(named):
-        return Path(named)
+        return [Path(named)]
+    known = record.runs(Path("runs"))
     if found := _owner(named, known):
-        return found[0]
+        return [found[0]]
+    tasks: dict[int, Path] = {}
+    for run in known:
+        for job in record.read_summary(run).jobs:
+            array, _, task = job.partition("_")
+            if array == named and task.isdecimal():
+                tasks.setdefault(int(task), run)
+    if tasks:  # Tasks that continue each other share a run.
+        return list(dict.fromkeys(tasks[task] for task in sorted(tasks)))
     raise OptionError(
         f"{named!r} is neither a run directory nor a job of a run in {Path.cwd() / 'runs'}. A job "
-        "of `hpc-dl supervise` has a run once it has started, or one for each JOB_TASK of an array"
+        f"of `hpc-dl supervise` has a run only once it has started{_describe_private()}"
     )
 
 

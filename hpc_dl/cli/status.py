@@ -11,7 +11,7 @@ from hpc_dl.cli.output import console
 from hpc_dl.cli.run_health import describe_goodput, read_goodput, speed_rows
 from hpc_dl.cli.run_status import (
     JobStatus,
-    find_run,
+    find_runs,
     is_launched,
     job_statuses,
     launched_runs,
@@ -65,7 +65,7 @@ def command(run: str | None, as_json: bool) -> None:
       hpc-dl status 4711 --json
     """
     here = Path("runs")
-    chosen = [find_run(run)] if run else [*record.runs(here), *launched_runs(here)]
+    chosen = find_runs(run) if run else [*record.runs(here), *launched_runs(here)]
     if not chosen:
         raise no_run_error()
     by_run = {one: _job_statuses(one, alone=bool(run)) for one in chosen}

@@ -80,3 +80,30 @@ def test_a_colleague_sees_that_a_submitted_run_has_failed(site: UsersCluster) ->
     assert "ask the run's owner" in site.run_as("bob", "hpc-dl", "resume", "run", code=1)
     report = site.run_as("bob", "hpc-dl", "report", "run", "-o", "../bob/report.html")
     assert report.startswith("failed")
+
+
+COUNTER = """
+import os
+from hpc_dl.checkpoint import Checkpointer
+
+state = {"starts": 0}
+with Checkpointer(os.environ["HPC_DL_RUN_DIR"] + "/checkpoints") as checkpoint:
+    checkpoint.track(state=state).restore()
+    state["starts"] += 1
+    print("start", state["starts"])
+    checkpoint.save(state["starts"])
+"""
+
+
+def test_the_advice_for_the_copy_of_a_colleagues_run_works(site: UsersCluster) -> None:
+    site.users.write("count.py", COUNTER)
+    submit = ("hpc-dl", "submit", "count.py", "--wait", "--set=preflight=false", "--run-dir")
+    site.run_as("alice", *submit, "theirs")
+    assert "Permission denied" in site.run_as("bob", "cp", "-a", "theirs", "copy", code=1)
+    for command in ("resume", "cancel"):
+        output = site.run_as("bob", "hpc-dl", command, "copy", code=1)
+        assert "copy lacks its private submit.json" in output
+        assert "`hpc-dl submit SCRIPT --run-dir NEW`" in output
+    site.run_as("bob", "sh", "-c", "mkdir mine && cp -r copy/checkpoints mine")
+    site.run_as("bob", *submit, "mine")
+    assert "start 2" in site.run_as("bob", "hpc-dl", "logs", "mine")

@@ -1,5 +1,6 @@
 """The plain scripts in slurm/, passed to sbatch as they are. A test's jobs run side by side."""
 
+import json
 import re
 from pathlib import Path
 
@@ -299,6 +300,24 @@ def test_an_array_requeues_only_the_task_that_has_stopped(cluster: Cluster, tmp_
     assert job.status(task="_1")["starts"] == 2
     job.hpc_dl("cancel", task="_0")
     assert "exited on the stop signal; cancelled" in job.hpc_dl("logs", task="_0")
+
+
+@pytest.mark.slow
+def test_the_id_of_an_array_stands_for_all_its_tasks(cluster: Cluster, tmp_path: Path) -> None:
+    job = Job(cluster, tmp_path / "job", "srun", OWN_HANDLER, "--array=0-2%2", "--nodes=1")
+
+    def count_ready() -> int:
+        return sum("ready 0" in log.read_text() for log in job.folder.glob("*.log"))
+
+    assert wait_until(lambda: count_ready() == 2, TIMEOUT)
+    rows = json.loads(job.hpc_dl("status", "--json"))
+    assert [row["job"] for row in rows] == [f"{job.id}_0", f"{job.id}_1"]
+    assert f"such as {job.id}_0" in cluster.hpc_dl(job.folder, "logs", job.id).stderr
+    job.hpc_dl("cancel")
+    for task in ("_0", "_1"):
+        assert "exited on the stop signal; cancelled" in job.hpc_dl("logs", task=task)
+    job.wait_for_end()
+    assert len(list(job.folder.glob("runs/*"))) == 2
 
 
 @pytest.mark.slow

@@ -234,6 +234,17 @@ def test_a_private_run_is_refused_with_a_remedy(users: Users) -> None:
         assert output.startswith(f"Error: you may not enter {run}; ask the run's owner")
 
 
+@pytest.mark.parametrize("private", ["runs", "runs/a"])
+def test_a_search_that_finds_no_run_names_a_private_directory(users: Users, private: str) -> None:
+    users.run("alice", "mkdir", "-p", "runs/a")
+    users.run("alice", "touch", "runs/a/metrics.jsonl")
+    users.run("alice", "chmod", "700", private)
+    for command in ("status", "logs", "top", "report", "status 12", "resume 12"):
+        output = users.run("bob", "hpc-dl", *command.split(), code=2)
+        assert f"You may not read {private}; ask its owner" in output, command
+    assert "may not" not in users.run("alice", "hpc-dl", "status", "12", code=2)
+
+
 @pytest.mark.needs("mpirun")
 def test_a_colleague_sees_that_a_launch_has_failed_but_no_secret(users: Users) -> None:
     launch = ("hpc-dl", "launch", "-n", 2, "--run-dir=runs/a", "train.py", "--hub_token", SECRET)

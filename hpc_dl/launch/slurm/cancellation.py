@@ -20,25 +20,26 @@ POLL_INTERVAL = 2.0
 
 
 def save_before_cancel(
-    run: Path, found: Mapping[str, Sequence[SlurmJob]], say: Callable[[str], None]
+    runs: Sequence[Path], found: Mapping[str, Sequence[SlurmJob]], say: Callable[[str], None]
 ) -> None:
     """Ask the running jobs to save, and wait for at most the run's ``warn_seconds``.
 
     The caller must cancel all jobs afterwards, even if this function raises.
 
     Args:
-        run: The run directory.
-        found: The run's jobs as sbatch printed them, each with its state or those of its tasks.
+        runs: The run directory, or those of the tasks of a supervised array.
+        found: The jobs as sbatch printed them, each with its state or those of its tasks.
         say: Shows a message to the user.
     """
-    submitted = record.read(run)
+    submitted = record.read(runs[0])  # The tasks of an array have the same settings.
     seconds = submitted.settings.get("warn_seconds", 0)
     if not seconds:  # The script expects no stop request.
         return
     if submitted.template == record.OWN_SCRIPT:  # Each task of such an array is a run of its own.
-        folders = dict.fromkeys(_running(found), run)
+        run_of = {job: run for run in runs for job in record.read(run).jobs}
+        folders = {name: run_of[name] for name in _running(found) if name in run_of}
     else:
-        folders = {name: run / jobs.ids([name]).partition("_")[2] for name in _running(found)}
+        folders = {name: runs[0] / jobs.ids([name]).partition("_")[2] for name in _running(found)}
     asked = {name: folder for name, folder in folders.items() if _mark_cancelled(folder)}
     if not asked:
         return

@@ -101,7 +101,7 @@ def test_the_wait_outlasts_a_failed_query_and_polls_only_the_remaining_jobs(tmp_
     monkeypatch.setattr(jobs, "find", find)
     monkeypatch.setattr(jobs, "call", lambda *_: "")
     found = {job: [jobs.SlurmJob(job, "RUNNING" if job in answers else "PENDING")] for job in "789"}
-    cancellation.save_before_cancel(tmp_path, found, print)
+    cancellation.save_before_cancel([tmp_path], found, print)
     assert answers == {"7": [], "8": []}
 
 
