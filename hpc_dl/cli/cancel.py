@@ -7,7 +7,7 @@ from pathlib import Path
 import click
 
 from hpc_dl.cli.run_status import find_runs, is_launched, jobs_of
-from hpc_dl.errors import HpcDlError, OptionError
+from hpc_dl.errors import DataError, HpcDlError, OptionError
 from hpc_dl.launch.slurm import jobs, record, relocation
 from hpc_dl.launch.slurm.cancellation import save_before_cancel
 
@@ -36,7 +36,8 @@ def command(run: str) -> None:
       hpc-dl cancel 4711
     """
     folder = Path(run)
-    record.refuse_partial_copy(folder)
+    if problem := record.describe_partial_copy(folder):
+        raise DataError(problem)
     if is_launched(folder) and not record.is_task(folder):
         raise OptionError(
             f"{run} was not started by `hpc-dl submit` or `supervise`. To stop it, press Ctrl-C in "

@@ -7,9 +7,9 @@ import click
 
 from hpc_dl.cli.run_status import find_run, is_launched, job_statuses, wait_for
 from hpc_dl.cli.submit import ScriptCommand, pop_sbatch_options, read_options, setting_options, warn
-from hpc_dl.errors import OptionError
+from hpc_dl.errors import DataError, OptionError
 from hpc_dl.launch.slurm.jobs import ids
-from hpc_dl.launch.slurm.record import is_task, refuse_partial_copy
+from hpc_dl.launch.slurm.record import describe_partial_copy, is_task
 from hpc_dl.launch.slurm.submission import resume
 from hpc_dl.launch.snapshot.storage import describe_changes
 
@@ -58,7 +58,8 @@ def command(
       hpc-dl resume runs/digits-20261218-150000 --code current
     """
     folder = find_run(run)
-    refuse_partial_copy(folder)
+    if problem := describe_partial_copy(folder):
+        raise DataError(problem)
     if is_launched(folder) and not is_task(folder):
         raise OptionError(
             f"{run} was not started by `hpc-dl submit`, so there is no job to submit again. To "

@@ -391,7 +391,7 @@ def jobs_of(named: str) -> tuple[str, ...]:
     """Return the jobs of a run directory or job ID, as sbatch printed them.
 
     The ID of a run in ./runs selects all of that run's jobs, of which a chain has several. The ID
-    of an array task selects only that task.
+    of an array task selects only that task, and the jobs that have continued it.
 
     Raises:
         OptionError: The directory was never submitted.
@@ -403,7 +403,14 @@ def jobs_of(named: str) -> tuple[str, ...]:
         return (named,)
     run, one = found
     task, number = jobs.ids([named]), jobs.ids([one])
-    return (one.replace(number, task, 1),) if task != number else record.read_summary(run).jobs
+    if task != number:
+        return (one.replace(number, task, 1),)
+    every = record.read_summary(run).jobs
+    index = number.partition("_")[2]
+    if not index:
+        return every
+    # The tasks of a supervised array may share their run.
+    return tuple(job for job in every if job.partition("_")[2] in ("", index))
 
 
 def poll_intervals() -> Iterator[float]:
@@ -572,8 +579,10 @@ def launched_status(run: Path) -> JobStatus:
     if not runs_now and (ended := status_from_exit(run)) is not None:
         return mark_diverged(ended)
     is_private = (run / END).exists() and not os.access(run / END, os.R_OK)
-    if is_private and not (runs_now or complete or record.ending(run)):
+    message = record.describe_partial_copy(run)
+    if is_private and not record.ending(run):
         message = f"only the run's owner can read {END}, of which earlier releases wrote no summary"
+    if message and not (runs_now or complete):
         return JobStatus(run, "", "unknown", message, count_starts(run), progress(run, False), None)
     if runs_now:
         state = "running"

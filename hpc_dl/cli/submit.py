@@ -536,6 +536,7 @@ def _job_to_wait_for(after: str) -> str:
             return ""
         raise OptionError(
             f"--after {after}: job {jobs.ids([job])} has ended, and Slurm has no record that it "
-            "succeeded; continue it with `hpc-dl resume`"
+            "succeeded; continue it with `hpc-dl resume`, or with sbatch if it runs your own batch "
+            "script, and pass the new job's ID"
         )
     return job

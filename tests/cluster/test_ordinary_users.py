@@ -100,6 +100,9 @@ def test_the_advice_for_the_copy_of_a_colleagues_run_works(site: UsersCluster) -
     submit = ("hpc-dl", "submit", "count.py", "--wait", "--set=preflight=false", "--run-dir")
     site.run_as("alice", *submit, "theirs")
     assert "Permission denied" in site.run_as("bob", "cp", "-a", "theirs", "copy", code=1)
+    (row,) = json.loads(site.run_as("bob", "hpc-dl", "status", "copy", "--json"))
+    assert row["state"] == "unknown"
+    assert "copy lacks its private submit.json" in row["said"]
     for command in ("resume", "cancel"):
         output = site.run_as("bob", "hpc-dl", command, "copy", code=1)
         assert "copy lacks its private submit.json" in output

@@ -303,6 +303,17 @@ def test_an_array_requeues_only_the_task_that_has_stopped(cluster: Cluster, tmp_
 
 
 @pytest.mark.slow
+def test_a_cancelled_task_saves_while_others_are_pending(cluster: Cluster, tmp_path: Path) -> None:
+    source = OWN_HANDLER.replace("sys.exit()", "sys.exit(time.sleep(5))")
+    job = Job(cluster, tmp_path / "job", "srun", source, "--array=0-2%1", "--nodes=1")
+    assert wait_until(lambda: any("ready" in x.read_text() for x in job.folder.glob("*.log")), 60)
+    done = cluster.hpc_dl(job.folder, "cancel", f"{job.id}_0")
+    cluster.slurm("scancel", job.id)
+    assert "not waiting" not in done.stderr
+    assert "exited on the stop signal; cancelled" in job.hpc_dl("logs", task="_0")
+
+
+@pytest.mark.slow
 def test_the_id_of_an_array_stands_for_all_its_tasks(cluster: Cluster, tmp_path: Path) -> None:
     job = Job(cluster, tmp_path / "job", "srun", OWN_HANDLER, "--array=0-2%2", "--nodes=1")
 

@@ -31,26 +31,40 @@ def save_before_cancel(
         found: The jobs as sbatch printed them, each with its state or those of its tasks.
         say: Shows a message to the user.
     """
-    submitted = record.read(runs[0])  # The tasks of an array have the same settings.
-    seconds = submitted.settings.get("warn_seconds", 0)
-    if not seconds:  # The script expects no stop request.
-        return
-    if submitted.template == record.OWN_SCRIPT:  # Each task of such an array is a run of its own.
-        run_of = {job: run for run in runs for job in record.read(run).jobs}
-        folders = {name: run_of[name] for name in _running(found) if name in run_of}
-    else:
-        folders = {name: runs[0] / jobs.ids([name]).partition("_")[2] for name in _running(found)}
-    asked = {name: folder for name, folder in folders.items() if _mark_cancelled(folder)}
+    running = _running(found)
+    asked: dict[str, Path] = {}
+    signaled: list[str] = []
+    seconds = 0.0
+    for run in runs:
+        submitted = record.read(run)
+        if not submitted.settings.get("warn_seconds"):  # The script expects no stop request.
+            continue
+        if submitted.template == record.OWN_SCRIPT:  # Each task of such an array has its own run.
+            folders = {name: run for name in submitted.jobs if name in running}
+        else:
+            folders = {name: run / jobs.ids([name]).partition("_")[2] for name in running}
+        marked = {name: folder for name, folder in folders.items() if _mark_cancelled(folder)}
+        if not marked:
+            continue
+        asked |= marked
+        seconds = max(seconds, submitted.settings["warn_seconds"])
+        # The signal would kill a batch script's shell, so its supervisor looks for the mark.
+        if not submitted.settings.get("in_shell"):
+            signaled += marked
     if not asked:
         return
     # The next job of a chain, or task of an array, would otherwise take a stopped one's place.
     pending = [job for job in found if any(task.state == "PENDING" for task in found[job])]
     jobs.cancel(pending, "--state=PENDING")
-    # The signal would kill a batch script's shell, so a supervisor under one looks for the mark.
-    if not submitted.settings.get("in_shell"):
-        jobs.cancel(asked, "--state=RUNNING", "--batch", "--signal=USR1")
-    limit, deadline = jobs.duration(seconds), time.monotonic() + seconds
+    limit = jobs.duration(seconds)
+    deadline = time.monotonic() + seconds
     say(f"waiting up to {limit} for job {jobs.ids(found)} to save; Ctrl-C cancels at once")
+    failure = ""
+    try:
+        jobs.cancel(signaled, "--state=RUNNING", "--batch", "--signal=USR1")
+    except HpcDlError as error:
+        # While other tasks of its array are pending, a task gets the signal, but scancel fails.
+        failure = f"; {error}"
     latest = found
     has_warned = False
     while time.monotonic() < deadline:
@@ -68,7 +82,7 @@ def save_before_cancel(
             if left:
                 say(f"job {jobs.ids(left)} has no Checkpointer or handler for SIGUSR1")
             return
-    say(f"job {jobs.ids(found)} has not stopped within {limit}, and may not have saved")
+    say(f"job {jobs.ids(found)} has not stopped within {limit}, and may not have saved{failure}")
 
 
 def _running(found: Mapping[str, Sequence[SlurmJob]]) -> list[str]:

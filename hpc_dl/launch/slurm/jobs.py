@@ -35,7 +35,7 @@ _REASONS = {
     ),
     "JobHoldMaxRequeue": _HELD_AT_LIMIT,
     "launch failure limit exceeded requeued held": _HELD_AT_LIMIT,
-    "JobArrayTaskLimit": "its array has reached the --max-parallel limit",
+    "JobArrayTaskLimit": "its array has reached its limit of running tasks (%N, or --max-parallel)",
     "Licenses": "waiting for a license",
     "Reservation": "waiting for its reservation to begin",
     "ReservationDeleted": "its reservation was deleted; cancel it and resubmit it without one",

@@ -140,14 +140,15 @@ def _read(run: Path, path: Path) -> Record:
         raise DataError(f"{path} cannot be read: {error}") from error
 
 
-def refuse_partial_copy(run: Path) -> None:
-    """Raise `DataError` for the copy of a colleague's run, which lacks the private files."""
-    if os.path.exists(summary_of(str(run / SUBMIT))) and not os.path.exists(run / SUBMIT):
-        raise DataError(
-            f"{run} lacks its private {SUBMIT}, as the copy of another user's run does, so it has "
-            "no job of yours. To continue the training, copy its checkpoints into a new directory "
-            "NEW, and run `hpc-dl submit SCRIPT --run-dir NEW`"
-        )
+def describe_partial_copy(run: Path) -> str:
+    """Explain the copy of a colleague's run, or return an empty string for any other directory."""
+    if os.path.exists(run / SUBMIT) or not os.path.exists(summary_of(str(run / SUBMIT))):
+        return ""
+    return (
+        f"{run} lacks its private {SUBMIT}, as the copy of another user's run does, so it has no "
+        "job of yours. To continue the training, copy its checkpoints into a new directory NEW, "
+        "and run `hpc-dl submit SCRIPT --run-dir NEW`"
+    )
 
 
 def resume_command(run: Path) -> str:

@@ -203,10 +203,11 @@ def warn_short_time(settings: Settings) -> str:
     left = seconds(settings.time) - _warn_seconds(settings) - 60
     if not settings.warn_seconds or left >= STARTUP_SECONDS:
         return ""
+    could_warn_later = left + _warn_seconds(settings) > STARTUP_SECONDS
+    alternative = ", or a smaller --set warn_seconds=N" if could_warn_later else ""
     return (
         f"--time {settings.time} is short: the job may be signaled to save {duration(left)} after "
-        "it starts, before it has trained much. Request more --time, or a smaller --set "
-        "warn_seconds=N"
+        f"it starts, before it has trained much. Request more --time{alternative}"
     )
 
 

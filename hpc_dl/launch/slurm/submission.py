@@ -346,11 +346,9 @@ def resume(
                 warn(warning)
         if arguments or given or former:
             revised = _revise(run, saved, arguments, given or {}, former)
-            for warning in revised.warnings:
+            short = warn_short_time(merge(revised.record.settings))
+            for warning in filter(None, (*revised.warnings, short)):
                 warn(warning)
-            is_retimed = bool({"time", "warn_seconds"} & set(given or {}))
-            if is_retimed and (short := warn_short_time(merge(revised.record.settings))):
-                warn(short)
             backups = (f"slurm/job-{n}.sbatch" for n in itertools.count(len(saved.jobs)))
             backup = next(name for name in backups if not (run / name).exists())
             shutil.copy2(run / record.SCRIPT, changes.replace(backup))

@@ -8,6 +8,7 @@ from click.testing import CliRunner
 from fake_slurm import Job, ranks
 
 from hpc_dl.cli import main
+from hpc_dl.cli.run_status import jobs_of
 from hpc_dl.errors import LaunchError
 from hpc_dl.launch.slurm import cancellation, jobs, record
 
@@ -103,6 +104,60 @@ def test_the_wait_outlasts_a_failed_query_and_polls_only_the_remaining_jobs(tmp_
     found = {job: [jobs.SlurmJob(job, "RUNNING" if job in answers else "PENDING")] for job in "789"}
     cancellation.save_before_cancel([tmp_path], found, print)
     assert answers == {"7": [], "8": []}
+
+
+@pytest.fixture
+def supervised(tmp_path, monkeypatch):
+    """Return a function that records a supervised run in ./runs."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(cancellation, "POLL_INTERVAL", 0.01)
+
+    def write(name, *numbers, **settings):
+        run = Path("runs", name)
+        (run / "slurm/ranks").mkdir(parents=True)
+        (run / "slurm/ranks/cancel").touch()
+        record.Record(numbers, ("a.py",), "", record.OWN_SCRIPT, settings).write(run)
+
+    return write
+
+
+@pytest.mark.parametrize("stops", [True, False])
+def test_the_wait_outlasts_a_failed_signal(supervised, monkeypatch, stops):
+    """Slurm delivers the signal to a task, but reports an error while others are pending."""
+    supervised("a", "7_1", warn_seconds=60 if stops else 0.05)
+    states = ["RUNNING", "RUNNING", "CANCELLED"] if stops else ["RUNNING"] * 99
+
+    def call(_, *words):
+        if "--signal=USR1" in words:
+            raise LaunchError("exit code 229")
+
+    monkeypatch.setattr(jobs, "find", lambda job: [jobs.SlurmJob(job, states.pop(0))])
+    monkeypatch.setattr(jobs, "call", call)
+    output = CliRunner().invoke(main, ["cancel", "7_1"]).output
+    assert "waiting up to" in output
+    assert (not states) == stops
+    assert ("exit code 229" in output) != stops
+
+
+def test_each_task_of_a_supervised_array_is_asked_as_its_run_requires(supervised, monkeypatch):
+    supervised("continued", "7_0", "9_0", warn_seconds=0, in_shell=True)
+    supervised("exec", "7_1", warn_seconds=0.05)
+    supervised("shell", "7_2", warn_seconds=0.05, in_shell=True)
+    tasks = [jobs.SlurmJob(f"7_{n}", "RUNNING" if n else "COMPLETED") for n in range(3)]
+    calls = []
+    monkeypatch.setattr(jobs, "find", lambda _: tasks)
+    monkeypatch.setattr(jobs, "call", lambda _, *words: calls.append(" ".join(words)))
+    assert CliRunner().invoke(main, ["cancel", "7"]).exit_code == 0
+    assert calls == [f"{ASK} 7_1", "7"]
+    marked = [path.parts[1] for path in Path().glob("runs/*/*/*/cancel") if path.read_text()]
+    assert sorted(marked) == ["exec", "shell"]
+
+
+def test_a_task_does_not_stand_for_another_task_that_shares_its_run(supervised):
+    supervised("shared", "7_1", "7_2", "9_2")
+    assert jobs_of("7_1") == ("7_1",)
+    assert jobs_of("7_2") == ("7_2", "9_2")
+    assert jobs_of("runs/shared") == ("7_1", "7_2", "9_2")
 
 
 @pytest.mark.parametrize("template", ["train", "chain", "elastic"])

@@ -233,10 +233,17 @@ def test_a_short_time_limit_is_reported(here: Path) -> None:
     assert "is short" not in hpc_dl("submit", "train.py", "--time", "10").output
 
 
-def test_a_short_time_limit_of_a_resumed_run_is_reported(here: Path) -> None:
+def test_a_smaller_warn_seconds_is_advised_only_if_it_helps(here: Path) -> None:
+    assert "warn_seconds" in hpc_dl("submit", "train.py", "--time", "4").output
+    assert "is short" not in hpc_dl("submit", "train.py", "--time=4", "--set=warn_seconds=1").output
+    assert "warn_seconds" not in hpc_dl("submit", "train.py", "--time", "3").output
+
+
+@pytest.mark.parametrize("option", ["--time=3", "--sbatch-arg=--time=3"])
+def test_a_short_time_limit_of_a_resumed_run_is_reported(here: Path, option: str) -> None:
     hpc_dl("submit", "train.py", "--time", "10", "--run-dir", "run")
     (here / "101").write_text("CANCELLED\n")
-    assert "--time 3 is short" in hpc_dl("resume", "run", "--time", "3").output
+    assert "--time 3 is short" in hpc_dl("resume", "run", option).output
 
 
 def test_suggested_commands_can_be_pasted(here: Path) -> None:
