@@ -85,3 +85,8 @@ def check_trial(directory: str | os.PathLike[str], parameter: object, step: int,
             f"restored that result and trained nothing. Unless that is meant, {_REMEDY}",
             rank,
         )
+
+
+def forget_trial(directory: str | os.PathLike[str]) -> None:
+    """Let another model continue what this process has saved in a directory, without a warning."""
+    saved.pop(os.path.abspath(directory), None)

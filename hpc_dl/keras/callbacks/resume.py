@@ -40,6 +40,7 @@ from hpc_dl.checkpoint.parts.on_keras import (
     sync_variables,
 )
 from hpc_dl.checkpoint.rehearsal import current_rehearsal
+from hpc_dl.checkpoint.script_checks.stages import forget_trial
 from hpc_dl.comm import Op
 from hpc_dl.core.keras_api import inner_optimizer, is_keras2, keras_of, optimizer_variables
 from hpc_dl.core.omissions import warn_of_omission
@@ -138,6 +139,8 @@ class ResumableFit:
             # A fork of TensorFlow can deadlock before it runs any Python, and so ignore the SIGTERM
             # of its pool once the checkpointer handles that signal. Protected workers get SIGKILL.
             protect_children()
+        # Each completed fit has a folder of its own, so only a retry can find this one in use.
+        forget_trial(self._folder)
         self._checkpoint = Checkpointer(self._folder, **options)
         self._initial_states: States | None = None
         """The attributes of the callbacks before the first attempt, if there may be rollbacks."""
