@@ -41,7 +41,10 @@ def _peek(model: Any, data: Any) -> tuple[Any, Any]:
 
     if not isinstance(data, tf.data.Iterator):  # That of a distribution strategy.
         return None, data
-    batches = take_batches(model, data)
+    try:
+        batches = take_batches(model, data)
+    except StopIteration:  # Training must find the end itself: Keras 2 counts that call as a step.
+        return None, data
     variants = tf.data.experimental
     # With the original element spec, the training function is not traced again.
     datasets = [

@@ -40,7 +40,7 @@ def run(folder: Path, package: str, mode: str, timeout: float, *cases: str, rank
     [
         ("torch", ["attributes"]),
         ("jax", ["dropout in one epoch"]),
-        ("tf_keras", ["repeated dataset"]),
+        ("tf_keras", ["repeated dataset", "unknown length"]),
     ],
     ids=["torch", "jax", "tf_keras"],
 )
