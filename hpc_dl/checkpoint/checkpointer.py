@@ -43,6 +43,7 @@ from hpc_dl.checkpoint.scheduling.status_exchange import StatusExchange
 from hpc_dl.checkpoint.scheduling.stop import Reason
 from hpc_dl.checkpoint.script_checks.accumulation import Accumulation
 from hpc_dl.checkpoint.script_checks.omissions import OmissionChecks
+from hpc_dl.checkpoint.script_checks.stages import forget_trial
 from hpc_dl.checkpoint.state.model_metadata import describe_models, describe_parameters
 from hpc_dl.checkpoint.state.tracked import TrackedObjects
 from hpc_dl.checkpoint.storage.directory import CheckpointDirectory
@@ -570,6 +571,8 @@ class Checkpointer:
             log.warning("%s", error)
         on_divergence.restore_unsaved()
         done = self._loader.load_checkpoint(step)
+        if step is not None:  # A script that names a step means to continue the earlier training.
+            forget_trial(session.directory.root)
         self._accumulation.reset()
         self._exchange.end_waiting()
         if done is not None:
