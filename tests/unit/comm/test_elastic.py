@@ -1,6 +1,7 @@
 """A communicator that goes on without lost ranks, and takes in new ones."""
 
 import threading
+import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -27,13 +28,16 @@ from hpc_dl.world.membership import leaving_members
 
 pytestmark = pytest.mark.system
 
-STEPS, LOST_AT, JOINS_FROM = 60, 10, 20
+STEPS = 60
+LOST_AT = 10
 
 
-def test_one_rank_is_lost_and_another_joins() -> None:
+@pytest.mark.parametrize("joins_from", [20, STEPS])
+def test_one_rank_is_lost_and_another_joins(joins_from: int) -> None:
     """Steps that add up the ranks: none is skipped or made twice, and all see the same."""
     roster, joins = Roster(3, most_workers=3), threading.Event()
     seen: dict[int, dict[int, int]] = {}
+    deadline = time.monotonic() + 60
 
     def work(number: int) -> None:
         member = Member(roster.address, roster.secret, number, on_evicted=lambda reason: None)
@@ -45,14 +49,15 @@ def test_one_rank_is_lost_and_another_joins() -> None:
             assert comm.allreduce(np.full(3, 2.0), Op.AVERAGE).tolist() == [2, 2, 2]
             comm.wait_for_admission()
             step = int(comm.broadcast(np.array([step]))[0])
-        while step < STEPS or (step < 100 * STEPS and comm.size < 3):
+        # However late the new rank is admitted, the last step is one that it takes part in.
+        while step < STEPS or (sizes.get(step - 1) != 3 and time.monotonic() < deadline):
             assert (comm.allreduce(np.ones(20_000), Op.AVERAGE) == 1).all()
             sizes[step] = int(comm.allreduce(np.ones(1))[0])
             step += 1
             if number == 1 and step == LOST_AT:
                 member.disconnect()
                 return
-            if step == JOINS_FROM:
+            if step == joins_from:
                 joins.set()
             if comm.is_change_due:
                 comm.change_members()
@@ -70,7 +75,7 @@ def test_one_rank_is_lost_and_another_joins() -> None:
         thread.join(60)
     roster.close()
     assert seen[0] == seen[2]
-    assert [seen[0][step] for step in (0, LOST_AT - 1, LOST_AT, JOINS_FROM)] == [3, 3, 2, 2]
+    assert [seen[0][step] for step in (0, LOST_AT - 1, LOST_AT, joins_from)] == [3, 3, 2, 2]
     assert list(seen[0]) == list(range(len(seen[0])))
     assert seen[3].items() <= seen[0].items()
     assert set(seen[3].values()) == {3}
