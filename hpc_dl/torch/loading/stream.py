@@ -16,6 +16,7 @@ from hpc_dl.core.samplers import SamplerUse, register_sampler
 from hpc_dl.core.skip_list import CountedBatch, SkipList, Span
 from hpc_dl.data.sampling.state import Position
 from hpc_dl.errors import OptionError, UnsupportedError
+from hpc_dl.torch.loading.batch_backup import BatchBackup
 from hpc_dl.torch.loading.ranks import default_seed, gather, is_shared, warn, with_ranks
 from hpc_dl.torch.loading.seeds import BatchSeeds, derive_seed
 from hpc_dl.torch.loading.stream_reader import (
@@ -50,10 +51,15 @@ class _Cursor(NamedTuple):
 
 
 class _Ahead:
-    """The items that have been read and not yielded yet: batches, and the errors between them."""
+    """The items that have been read and not yielded yet: batches, and the errors between them.
 
-    def __init__(self, items: Iterator[NotedBatch]):
+    Args:
+        shares_memory: Whether a batch may be a buffer that the stream refills for the next one.
+    """
+
+    def __init__(self, items: Iterator[NotedBatch], shares_memory: bool):
         self._rest = items
+        self._shares_memory = shares_memory
         self.items = deque[NotedBatch]()
 
     @property
@@ -61,13 +67,22 @@ class _Ahead:
         """The items that are no errors."""
         return [item for item in self.items if not isinstance(item.batch, FailedBatch)]
 
-    def fill(self, batches: int) -> bool:
-        """Read up to a number of batches ahead, and return whether the stream may have any."""
+    def fill(self, batches: int) -> int:
+        """Read up to a number of batches ahead, and return how many the stream may have."""
         while len(self.batches) < batches and len(self.items) < _MOST_ERRORS:
-            if (item := next(self._rest, None)) is None:
-                return bool(self.batches)
+            if (item := self._read()) is None:
+                return len(self.batches)
             self.items.append(item)
-        return True
+        return batches
+
+    def _read(self) -> NotedBatch | None:
+        """Return the stream's next item, without losing the contents of the earlier ones."""
+        if not self._shares_memory:
+            return next(self._rest, None)
+        backups = [(BatchBackup(held.batch), held.note) for held in self.items]
+        item = next(self._rest, None)
+        self.items = deque(NotedBatch(backup.restore(), note) for backup, note in backups)
+        return item
 
 
 class StreamBatches:
@@ -141,20 +156,24 @@ class StreamBatches:
             loader, key, dict(self._now.workers), self._now.turn, self._uses_state
         )
         # Reading one batch ahead tells whether the current one is the epoch's last.
-        ahead = _Ahead(self._batches_of(torch_loader(loader, reader, derive_seed(*key))))
-        has_batch = ahead.fill(2)
+        ahead = _Ahead(
+            self._batches_of(torch_loader(loader, reader, derive_seed(*key))),
+            shares_memory=not loader.num_workers and loader.collate_fn is not data.default_collate,
+        )
+        has_batch = ahead.fill(2) > 0
         self._check_beginning(ahead, trains)
         has_batch = self._all_have(has_batch)
         # The errors at the end of this rank's stream are raised, even though no batch follows.
         while ahead.items and (has_batch or not ahead.batches):
-            item = ahead.items.popleft()
-            if isinstance(item.batch, FailedBatch):
+            if isinstance(ahead.items[0].batch, FailedBatch):
+                item = ahead.items.popleft()
                 yield item.batch
                 self._now = self._now.after(item)
                 yield item.batch
                 ahead.fill(1)
                 continue
-            has_batch = self._all_have(ahead.fill(1))
+            has_batch = self._all_have(ahead.fill(2) > 1)
+            item = ahead.items.popleft()
             done = self.position.consumed
             self._now = self._now.after(item)
             self._counted += 1

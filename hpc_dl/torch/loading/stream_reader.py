@@ -1,12 +1,10 @@
 """One worker's pass over its copy of an ``IterableDataset``, from a saved position on."""
 
 import copy
-import dataclasses
 import hashlib
 import inspect
 import pickle
-from collections import UserDict
-from collections.abc import Iterator, MutableMapping
+from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from itertools import count
@@ -16,7 +14,7 @@ import numpy as np
 import torch
 from torch.utils import data
 
-from hpc_dl.core.loaded_batches import FailedBatch, NotedBatch
+from hpc_dl.core.loaded_batches import NotedBatch
 from hpc_dl.torch.loading.seeds import RandomStates, derive_seed, seeded
 from hpc_dl.torch.loading.workers import failed_batch
 
@@ -119,11 +117,6 @@ class StreamReader(data.IterableDataset[Any]):
                     batch = failed_batch(error)
                     done = replace(done, errors=done.errors + 1)
                 has_drawn = before is not None and (has_drawn or not before.are_current())
-            # The loader reads ahead, and a stream may refill the buffer that it has yielded.
-            is_own = info is not None or self._collate is data.default_collate
-            if not is_own and not isinstance(batch, FailedBatch):
-                with suppress(Exception):  # A class with its own constructor may refuse a copy.
-                    batch = _copied(batch)
             state = copy.deepcopy(dataset.state_dict()) if self._uses_state else None
             done = replace(done, batches=number + 1, state=state)
             yield NotedBatch(batch, Note(worker, done, has_drawn))
@@ -176,40 +169,6 @@ def has_state(dataset: Any) -> bool:
     except ValueError:  # Native code may have no signature.
         pass
     return True
-
-
-def _copied(batch: Any) -> Any:
-    """Copy the arrays and containers of a batch. ``deepcopy`` would copy all that a view is of."""
-    if isinstance(batch, torch.Tensor):
-        if batch.requires_grad:
-            return batch
-        tensor = batch.clone()
-        # Only a process that uses CUDA has pinned memory, and the question would initialize it.
-        if torch.cuda.is_initialized() and batch.is_pinned():
-            tensor = tensor.pin_memory()
-        vars(tensor).update(vars(batch))
-        return tensor
-    if isinstance(batch, np.ndarray):
-        return batch.copy(order="K")
-    if isinstance(batch, tuple) and hasattr(batch, "_fields"):
-        return type(batch)(*map(_copied, batch))
-    if type(batch) in (list, tuple):
-        return type(batch)(map(_copied, batch))
-    if isinstance(batch, dict | UserDict):
-        result: MutableMapping[Any, Any] = copy.copy(batch)
-        if getattr(batch, "__dict__", None) is batch:  # Its items are also its attributes.
-            result.__dict__ = result  # type: ignore[assignment]
-        with suppress(TypeError):  # An immutable subclass.
-            for key, value in batch.items():
-                result[key] = _copied(value)
-        return result
-    kind: type[object] = type(batch)
-    has_identity = kind.__eq__ is object.__eq__  # A copy would not find it in a dict.
-    if dataclasses.is_dataclass(batch) and hasattr(batch, "__dict__") and not has_identity:
-        instance = copy.copy(batch)
-        vars(instance).update(_copied(vars(batch)))
-        return instance
-    return batch
 
 
 class _HashingFile:
