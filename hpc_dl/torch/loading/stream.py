@@ -16,7 +16,7 @@ from hpc_dl.core.samplers import SamplerUse, register_sampler
 from hpc_dl.core.skip_list import CountedBatch, SkipList, Span
 from hpc_dl.data.sampling.state import Position
 from hpc_dl.errors import OptionError, UnsupportedError
-from hpc_dl.torch.loading.batch_backup import BatchBackup
+from hpc_dl.torch.loading.batch_backup import back_up
 from hpc_dl.torch.loading.ranks import default_seed, gather, is_shared, warn, with_ranks
 from hpc_dl.torch.loading.seeds import BatchSeeds, derive_seed
 from hpc_dl.torch.loading.stream_reader import (
@@ -69,9 +69,9 @@ class _Ahead:
 
     def fill(self, batches: int) -> int:
         """Read up to a number of batches ahead, and return how many the stream may have."""
-        while len(self.batches) < batches and len(self.items) < _MOST_ERRORS:
+        while (found := len(self.batches)) < batches and len(self.items) - found < _MOST_ERRORS:
             if (item := self._read()) is None:
-                return len(self.batches)
+                return found
             self.items.append(item)
         return batches
 
@@ -79,9 +79,9 @@ class _Ahead:
         """Return the stream's next item, without losing the contents of the earlier ones."""
         if not self._shares_memory:
             return next(self._rest, None)
-        backups = [(BatchBackup(held.batch), held.note) for held in self.items]
+        backups = [(back_up(held.batch), held.note) for held in self.items]
         item = next(self._rest, None)
-        self.items = deque(NotedBatch(backup.restore(), note) for backup, note in backups)
+        self.items = deque(NotedBatch(restore(), note) for restore, note in backups)
         return item
 
 

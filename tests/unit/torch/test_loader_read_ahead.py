@@ -120,6 +120,10 @@ def test_batches_that_the_stream_leaves_alone_keep_their_identity():
         torch.ones(2, dtype=torch.complex64).conj(),
         torch.ones(2, device="meta"),
         torch.ones(0),
+        torch.ones(2, 3)[:1, -1],
+        torch.ones(()).expand(1),
+        np.ones((2, 3))[:, -1],
+        np.ones(3, np.dtype("u1,f8", align=True)),
         inferred,
     ]
     loader = Loader(Stream(lambda: batches), None, collate_fn=identity)
@@ -177,3 +181,28 @@ def test_a_dataclass_in_a_copy_keeps_its_identity():
     task = Task("translate")
     batches = copies(lambda x: (x, task))
     assert [(x.item(), found) for x, found in batches] == [(number, task) for number in range(3)]
+
+
+@every_container
+def test_a_refilled_part_does_not_detach_the_others(wrap, unwrap):
+    table = torch.zeros(4, 2)
+    buffer = torch.zeros(1)
+    stream = Stream(lambda: (wrap([row, buffer.add_(1)]) for row in table))
+    for batch in Loader(stream, None, collate_fn=identity):
+        row, number = unwrap(batch)
+        row += number
+    assert table[:, 0].tolist() == [1, 2, 3, 4]
+
+
+def test_a_stream_may_reshape_its_buffer():
+    buffer = torch.zeros(4)
+    shapes = [(4,), (2, 2), (1, 4)]
+    stream = Stream(lambda: (buffer.resize_(shape) for shape in shapes))
+    assert [batch.shape for batch in Loader(stream, None)] == shapes
+
+
+def test_the_last_batch_ends_the_epoch_despite_many_errors_after_it():
+    loader = Loader(Stream(lambda: map(int, ["1"] + ["damaged"] * 99)), None)
+    batches = iter(loader)
+    assert next(batches) == 1
+    assert loader.at_epoch_end
