@@ -1,6 +1,8 @@
 """Where ``hvd.DataLoader`` goes beyond torch's: seeds, long epochs, warnings and refusals."""
 
+import collections
 import copy
+import dataclasses
 import itertools
 import random
 import threading
@@ -198,6 +200,48 @@ def test_an_endless_iterator_passes_over_an_epoch_that_a_rollback_has_blamed():
     loader.use_skip_list(skip_list, "loader")
     assert len(list(itertools.islice(loader.endless(), 3))) == 3
     assert loader.sampler.epoch == 4
+
+
+def test_a_copy_of_a_streams_batch_keeps_its_attributes():
+    class AttributeDict(dict):
+        def __init__(self, **items):
+            super().__init__(items)
+            self.__dict__ = self
+
+    def collate(samples):
+        x = torch.tensor(samples)
+        x.lengths = [1]
+        return AttributeDict(x=x)
+
+    for batch in Loader(Stream(lambda: range(3)), collate_fn=collate):
+        assert batch.x.lengths == [1]
+        batch.x = None
+        assert batch == {"x": None}
+
+
+class TupleBatch(collections.namedtuple("TupleBatch", "x")):
+    def __new__(cls, samples, scale):
+        return super().__new__(cls, torch.tensor(samples) * scale)
+
+
+class OrderedBatch(collections.OrderedDict):
+    def __init__(self, samples, scale):
+        super().__init__(x=torch.tensor(samples) * scale)
+
+
+@pytest.mark.parametrize("kind", [TupleBatch, OrderedBatch])
+def test_a_streams_batch_may_have_its_own_constructor(kind):
+    loader = Loader(Stream(lambda: range(3)), collate_fn=partial(kind, scale=2))
+    assert [type(batch) for batch in loader] == [kind] * 3
+
+
+def test_a_dataclass_in_a_streams_batch_keeps_its_identity():
+    @dataclasses.dataclass(eq=False)
+    class Task:
+        name: str
+
+    task = Task("translate")
+    assert list(Loader(Stream(lambda: [{"task": task}]), None)) == [{"task": task}]
 
 
 def test_samples_that_refer_to_the_whole_dataset_need_no_memory():
