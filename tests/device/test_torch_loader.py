@@ -1,4 +1,4 @@
-"""``hvd.DataLoader`` with a stream whose batches are already on the device."""
+"""``hvd.DataLoader`` with a stream whose batches are already on the device, or pinned."""
 
 import pytest
 import torch
@@ -6,11 +6,7 @@ from torch.utils import data
 
 import hpc_dl.torch as hvd
 
-pytestmark = [
-    pytest.mark.system,
-    pytest.mark.ranks(2, device="sim"),
-    pytest.mark.ranks(2, device=("mock", "gpu"), suite="slow"),
-]
+pytestmark = pytest.mark.system
 
 
 class Rows(data.IterableDataset):
@@ -24,6 +20,8 @@ class Rows(data.IterableDataset):
             yield buffer.copy_(row) if self.refills else row
 
 
+@pytest.mark.ranks(2, device="sim")
+@pytest.mark.ranks(2, device=("mock", "gpu"), suite="slow")
 @pytest.mark.parametrize("refills", [False, True])
 def test_reading_ahead_is_invisible_and_adds_no_synchronization(refills, device, counted):
     hvd.init()
@@ -46,3 +44,20 @@ def test_reading_ahead_is_invisible_and_adds_no_synchronization(refills, device,
     assert (counts.syncs, counts.to_host) == (1, table[0].nbytes), counts
     assert sums.tolist() == expected.tolist()
     assert table.tolist() == expected_table.tolist()
+
+
+@pytest.mark.ranks(2, device=("mock", "gpu"))  # The simulator has no pinned memory of CUDA.
+@pytest.mark.parametrize("refills", [False, True])
+def test_only_a_copy_that_is_delivered_gets_pinned(refills, device, monkeypatch):
+    hvd.init()
+    torch.cuda.init()
+    table = torch.arange(12.0).view(6, 2).add(hvd.rank()).pin_memory()
+    buffer = torch.empty(2).pin_memory()
+    pin = torch.Tensor.pin_memory
+    pinned = []
+    monkeypatch.setattr(torch.Tensor, "pin_memory", lambda x: pinned.append(x) or pin(x))
+    stream = Rows(table, refills=False)
+    loader = hvd.DataLoader(stream, None, collate_fn=buffer.copy_ if refills else None)
+    seen = [(batch.is_pinned(), batch.tolist()) for batch in loader]
+    assert seen == [(True, row) for row in table.tolist()]
+    assert len(pinned) == (len(table) - 1 if refills else 0)

@@ -23,7 +23,8 @@ _INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 def back_up(part: Any) -> Restore:
     """Copy the arrays and containers of a batch. ``deepcopy`` would copy all that a view is of."""
-    with suppress(Exception):  # A class with its own constructor may refuse a copy.
+    # A class with its own constructor may refuse a copy, and an inference tensor has no version.
+    with suppress(Exception):
         if isinstance(part, torch.Tensor) and not part.requires_grad:
             return _back_up_tensor(part)
         if isinstance(part, np.ndarray):
@@ -43,17 +44,22 @@ def back_up(part: Any) -> Restore:
 
 def _back_up_tensor(tensor: torch.Tensor) -> Restore:
     clone = tensor.clone()
-    # Only a process that uses CUDA has pinned memory, and the question would initialize it.
-    if torch.cuda.is_initialized() and tensor.is_pinned():
-        clone = clone.pin_memory()
-    vars(clone).update(vars(tensor))
+    attributes = dict(vars(tensor))
+
+    def replacement() -> torch.Tensor:
+        # Only a process that uses CUDA has pinned memory, and the question would initialize it.
+        is_pinned = torch.cuda.is_initialized() and tensor.is_pinned()
+        result = clone.pin_memory() if is_pinned else clone
+        vars(result).update(attributes)
+        return result
+
     if not tensor.is_cpu or tensor.layout != torch.strided or tensor.is_nested:
         # Comparing values would make the host wait for the GPU in every step.
         version = tensor._version
-        return lambda: tensor if tensor._version == version else clone
+        return lambda: tensor if tensor._version == version else replacement()
     # The version counter would miss a write through NumPy, and count one to another row.
     before = _bits_of(clone)
-    return lambda: tensor if torch.equal(_bits_of(tensor), before) else clone
+    return lambda: tensor if torch.equal(_bits_of(tensor), before) else replacement()
 
 
 def _bits_of(tensor: torch.Tensor) -> torch.Tensor:
