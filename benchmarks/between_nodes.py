@@ -4,7 +4,7 @@
                                        [--sizes 4MB,32MB] [--exchanges float32,float16]
                                        [--repeats 9] [--markdown FILE] [--json FILE]
 
-Hosts are network namespaces of this machine (as root; hpc_dl/testing/hosts.py). Exchanges are the
+Hosts are network namespaces of this machine (as root; network_hosts.py). Exchanges are the
 all-reduce of float32 and float16, and the two by which a compressed bucket is reduced: the
 all-to-all of its shards and the all-gather of their sums. The wire time is the lower bound: the
 bytes that each host must send, divided by the bandwidth. With n hosts an all-reduce sends
@@ -29,7 +29,9 @@ import printing
 from allreduce import connect_members
 
 from hpc_dl.launch.driver.request import Request, launch
-from hpc_dl.testing.hosts import Hosts
+
+sys.path.append(str(Path(__file__).parents[1] / "tests" / "support"))
+from network_hosts import Hosts
 
 UNITS = {"KB": 1 << 10, "MB": 1 << 20}
 OURS, TCP, MPI4PY, MESSAGE = "hpc_dl mpi", "hpc_dl tcp", "mpi4py", "one message"

@@ -2,7 +2,7 @@
 
     python benchmarks/compiled.py [--rate 1gbit] [--rounds 5] [--tokens 512] [--eager]
 
-The hosts are network namespaces of this machine (as root; hpc_dl/testing/hosts.py), with one rank
+The hosts are network namespaces of this machine (as root; network_hosts.py), with one rank
 and one core each. The model has 6 blocks of width 512, 20 million parameters in all, and Inductor
 compiles it as a whole, unless ``--eager`` is given. DDP runs over Gloo, with bucket views.
 
@@ -30,7 +30,9 @@ from torch import nn
 
 import hpc_dl.torch as hvd
 from hpc_dl.launch.driver.request import Request, launch
-from hpc_dl.testing.hosts import Hosts
+
+sys.path.append(str(Path(__file__).parents[1] / "tests" / "support"))
+from network_hosts import Hosts
 
 BLOCKS, WIDTH, HEADS, WORDS, LENGTH = 6, 512, 8, 1024, 128
 WARM, STEPS = 3, 2

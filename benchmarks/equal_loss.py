@@ -14,7 +14,7 @@ linearly to zero. A seed fixes the initial weights and the global batches, which
 among them. ``alone`` is one of the workers, training on its share without communication.
 
 Each worker is a rank on its own host, a network namespace of this machine (as root;
-hpc_dl/testing/hosts.py). Bytes are those that a host's interface sends from wrapping the optimizer
+network_hosts.py). Bytes are those that a host's interface sends from wrapping the optimizer
 to the end of ``finish()``, in packets of at most 1,500 bytes, with all headers, acknowledgments and
 control messages. Compressors are applied to all matrices, however small, except in rows that say
 "default rules", which show what a plain ``compression="eden"`` does.
@@ -64,7 +64,9 @@ import printing
 
 from hpc_dl.compress import make
 from hpc_dl.launch.driver.request import Request, launch
-from hpc_dl.testing.hosts import Hosts
+
+sys.path.append(str(Path(__file__).parents[1] / "tests" / "support"))
+from network_hosts import Hosts
 
 TRAINING = Path(__file__).with_name("workloads") / "equal_loss_training.py"
 THREADS = TRAINING.with_name("equal_loss_threads.py")

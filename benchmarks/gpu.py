@@ -7,8 +7,10 @@ With --tiny the models are small enough for the simulator, whose times mean noth
 
 import argparse
 import statistics
+import sys
 import time
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -18,8 +20,10 @@ from torch import Tensor, nn
 import hpc_dl.torch as hvd
 from hpc_dl.compress import make
 from hpc_dl.compress.device import Shard, kernels_of
-from hpc_dl.jobs.models.characters_torch import CharacterTransformer
 from hpc_dl.jobs.models.resnet50_torch import resnet50
+
+sys.path.append(str(Path(__file__).parents[1] / "tests" / "support"))
+from character_transformer import CharacterTransformer
 
 Workload = tuple[nn.Module, Tensor, Tensor]
 

@@ -2,7 +2,7 @@
 
     python benchmarks/keras_overlap.py [--framework tensorflow] [--rate 1gbit] [--compute]
 
-Two hosts are network namespaces of this machine (as root; hpc_dl/testing/hosts.py), with one rank
+Two hosts are network namespaces of this machine (as root; network_hosts.py), with one rank
 and one core each. The model has 16 layers of 1024 x 1024, 17 million parameters. Each layer
 sleeps for 10 ms in forward and 20 ms in backward to simulate an accelerator; with ``--compute`` the
 core computes 1024 samples instead. Each configuration is compared with itself with all gradients in
@@ -31,7 +31,9 @@ from printing import Results, show
 
 from hpc_dl.launch.driver.request import Request, launch
 from hpc_dl.sync import chunks
-from hpc_dl.testing.hosts import Hosts
+
+sys.path.append(str(Path(__file__).parents[1] / "tests" / "support"))
+from network_hosts import Hosts
 
 SIDE, LAYERS, LARGE, ROUNDS, STEPS = 1024, 16, 32, 3, 2
 WEIGHTED = {"strategy": "allreduce:weighted=true"}

@@ -27,7 +27,9 @@ import numpy as np
 from printing import Results, show
 
 from hpc_dl.launch.driver.request import Request, launch
-from hpc_dl.testing.hosts import Hosts
+
+sys.path.append(str(Path(__file__).parents[1] / "tests" / "support"))
+from network_hosts import Hosts
 
 BATCH, TOKENS, WARM_UP_STEPS, STEPS, ROUNDS = 8, 16, 2, 8, 9
 ALLREDUCE = "one all-reduce"

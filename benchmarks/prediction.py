@@ -3,7 +3,7 @@
     python benchmarks/prediction.py [--hosts 2,4,8] [--rate 25mbit] [--side 256] [--delay 0.02,1]
                                     [--peer PEER ...] [--markdown FILE]
 
-Hosts are network namespaces of this machine (as root; hpc_dl/testing/hosts.py), one rank on each.
+Hosts are network namespaces of this machine (as root; network_hosts.py), one rank on each.
 A run on the first number of hosts is recorded. The record predicts the step times for all numbers
 of hosts and all peers. A peer is a strategy and a compression, such as ``local_sgd:every=4 fp16``.
 
@@ -33,7 +33,9 @@ from hpc_dl.cli.plan_layouts import kept_bytes
 from hpc_dl.launch.driver.request import Request, launch
 from hpc_dl.planning.measured import predict_ranks
 from hpc_dl.sync.auto.step_recorder import FILE, STEPS, VARIABLE, WARMUP, MeasuredStep
-from hpc_dl.testing.hosts import Hosts
+
+sys.path.append(str(Path(__file__).parents[1] / "tests" / "support"))
+from network_hosts import Hosts
 
 #: The number of layers and their width: 0.8 million parameters.
 LAYERS, SIDE = 12, 256

@@ -2,7 +2,7 @@
 
     python benchmarks/sharded_nodes.py [--hosts 2] [--ranks 2] [--side 512] [--markdown FILE]
 
-Hosts are network namespaces of this machine (as root; hpc_dl/testing/hosts.py). The model is a
+Hosts are network namespaces of this machine (as root; network_hosts.py). The model is a
 stack of six square layers, each of which is all-gathered separately.
 """
 
@@ -13,7 +13,9 @@ from pathlib import Path
 import printing
 
 from hpc_dl.launch.driver.request import Request, launch
-from hpc_dl.testing.hosts import Hosts
+
+sys.path.append(str(Path(__file__).parents[1] / "tests" / "support"))
+from network_hosts import Hosts
 
 STEPS = 3
 EVERYWHERE = "fully_shard over all ranks"

@@ -2,7 +2,7 @@
 
     python benchmarks/slow_ranks.py [--runs 30] [--seed 1]
 
-The four hosts are network namespaces (as root; hpc_dl/testing/hosts.py) with one rank each, and
+The four hosts are network namespaces (as root; network_hosts.py) with one rank each, and
 links of 1 Gbit/s. In each faulty run, one rank's loader, forward pass or link is slower by a random
 amount. An equal number of runs have no fault. A run ends when a straggler is reported, or after a
 few seconds. The ranks share cores, so loading and computing are sleeps of varying length.
@@ -23,7 +23,9 @@ import click
 from printing import Results, show
 
 from hpc_dl.launch.driver.request import Request, launch
-from hpc_dl.testing.hosts import BURST, Hosts
+
+sys.path.append(str(Path(__file__).parents[1] / "tests" / "support"))
+from network_hosts import BURST, Hosts
 
 HOSTS, RATE = 4, 1000
 CAUSES = ("data", "processor", "network")

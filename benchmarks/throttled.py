@@ -3,7 +3,7 @@
     python benchmarks/throttled.py [--hosts 4] [--rate 1gbit ...] [--rounds 1] [--peer PEER ...]
                                    [--picture FILE] [--markdown FILE] [--json FILE]
 
-Hosts are network namespaces of this machine (as root; hpc_dl/testing/hosts.py), one rank on
+Hosts are network namespaces of this machine (as root; network_hosts.py), one rank on
 each. ``--rate`` may be repeated; by default 100mbit, 1gbit, 10gbit and none, which leaves links
 as they are, in one run. The model is a stack of 2048 x 2048 layers, 25 million parameters in all.
 
@@ -35,7 +35,9 @@ import printing
 from hpc_dl.compress import Auto, names, policy_of
 from hpc_dl.compress.policy import without_default_warmups
 from hpc_dl.launch.driver.request import Request, launch
-from hpc_dl.testing.hosts import Hosts
+
+sys.path.append(str(Path(__file__).parents[1] / "tests" / "support"))
+from network_hosts import Hosts
 
 #: The number of layers and their width: 25.2 million parameters.
 LAYERS, SIDE, BATCH = 6, 2048, 2

@@ -72,9 +72,23 @@ def pytest_collection() -> Iterator[None]:
 def pytest_runtest_teardown() -> None:
     """Keep a test's unanswered signal, or its permission to continue a run, from the next test."""
     stop_requests.unanswered.clear()
+    # A Checkpointer that a test has left open would otherwise save when pytest exits.
+    if (unclosed := sys.modules.get("hpc_dl.checkpoint.saving.unclosed")) is not None:
+        unclosed._calls.clear()
     os.environ.pop(run_identity.CONTINUE_FROM, None)
-    if (edits := sys.modules.get("hpc_dl.observe.edits")) is not None:
-        edits.continuation = edits.Continuation()
+
+
+class _Forgetful(dict[str, Any]):
+    def __setitem__(self, key: str, value: Any) -> None:
+        pass
+
+
+@pytest.fixture(autouse=True, scope="session")
+def _restarts_in_one_process() -> None:
+    """Let tests imitate a new process with a new model, which would count as another trial."""
+    from hpc_dl.observe import identity
+
+    identity.trained_models = _Forgetful()
 
 
 @pytest.fixture(scope="module", autouse=True)

@@ -25,7 +25,7 @@ REFERENCE = Path(__file__).resolve().parents[1] / "docs" / "reference" / "api"
 KINDS = inspect.Parameter
 SPECIAL = ("__call__", "__enter__", "__getitem__", "__iter__", "__len__")
 #: Pairs of an argument and the one that has taken its position. Both mean the same.
-SYNONYMS = {"meeting": "synchronised", "ranks": "ranks_or_comm"}
+SYNONYMS = {"ranks": "ranks_or_comm"}
 
 
 def parameters(function):
@@ -186,15 +186,6 @@ def record():
     return {"names": names, "commands": commands(), "variables": {"": named}}
 
 
-def _still_accepts(thing, member, old, new):
-    """Like ``accepts``, for a callable that may have the decorator ``renamed_keywords``."""
-    owners = [getattr(thing, member)] if member else [thing, thing.__init__, thing.__new__]
-    for owner in owners:
-        for former, current in getattr(owner, "former_keywords", {}).items():
-            old = re.sub(rf"\b{former}\b", current, old)
-    return new is not None and accepts(new, old)
-
-
 def lost_names(released):
     """Yield a line for each recorded name, member or signature that a program can no longer use."""
     for key, old in released.items():
@@ -215,7 +206,7 @@ def lost_names(released):
             if member not in new:
                 if not hasattr(thing, member):
                     yield f"{label} is gone"
-            elif before is not None and not _still_accepts(thing, member, before, new[member]):
+            elif before is not None and (new[member] is None or not accepts(new[member], before)):
                 yield f"{label}({before}) is now ({new[member]})"
 
 

@@ -28,7 +28,9 @@ import click
 
 from hpc_dl.health.detector import WAIT_SECONDS
 from hpc_dl.health.records import read_hangs
-from hpc_dl.testing.hosts import Hosts
+
+sys.path.append(str(Path(__file__).parents[2] / "tests" / "support"))
+from network_hosts import Hosts
 
 SCRIPT = Path(__file__).absolute().parents[1] / "workloads" / "hangs_training.py"
 KINDS = ("sleep", "gil", "sigstop", "loader", "read", "skipped", "mismatched", "link")

@@ -19,7 +19,9 @@ from typing import NamedTuple
 import click
 
 from hpc_dl.launch.driver.mpirun import find_mpirun
-from hpc_dl.testing.hosts import BURST, Hosts
+
+sys.path.append(str(Path(__file__).parents[2] / "tests" / "support"))
+from network_hosts import BURST, Hosts
 
 #: The hosts' links, and the bus bandwidth that the "site profile" expects of them in GB/s.
 RATE, EXPECTED = "400mbit", 0.04

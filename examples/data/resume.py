@@ -38,7 +38,7 @@ def main() -> None:
     optimizer = hvd.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1))
     hvd.broadcast_parameters(model.state_dict())
 
-    checkpoint = Checkpointer(options.folder)
+    checkpoint = Checkpointer(options.folder, may_change=["--stop-after"])
     with checkpoint.track(model=model, optimizer=optimizer, sampler=loader):
         first = step = checkpoint.restore() or 0
         for _ in loader.epochs(1):
@@ -54,7 +54,6 @@ def main() -> None:
                     break
             if step == options.stop_after:
                 break  # Otherwise the loader would move on to the next epoch.
-        checkpoint.save()  # Closing does not save.
 
     if hvd.rank() == 0:
         print(f"steps {first + 1} to {step} on {hvd.size()} ranks")

@@ -54,7 +54,8 @@ def validate() -> str:
     return describe(hvd.allreduce(sums, op=hvd.Sum))
 
 
-with Checkpointer(f"{os.environ.get('HPC_DL_RUN_DIR', '.')}/checkpoints") as checkpoint:
+directory = f"{os.environ.get('HPC_DL_RUN_DIR', '.')}/checkpoints"
+with Checkpointer(directory, may_change=["--epochs", "--budget"]) as checkpoint:
     checkpoint.track(model=model, optimizer=optimizer, sampler=loader).restore()
     for epoch in loader.epochs(options.epochs):
         for batch in loader:

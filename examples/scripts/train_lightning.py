@@ -44,7 +44,9 @@ trainer = L.Trainer(
     devices=options.devices,
     num_nodes=options.num_nodes,
     max_epochs=10,
-    callbacks=[CheckpointCallback("checkpoints/lightning")],  # resumes
+    callbacks=[
+        CheckpointCallback("checkpoints/lightning", may_change=["--devices", "--num-nodes"])
+    ],
     enable_checkpointing=False,
     enable_progress_bar=False,
     logger=False,

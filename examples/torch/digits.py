@@ -33,9 +33,9 @@ digits = load_digits()
 data = TensorDataset(torch.tensor(digits.data / 16).float(), torch.tensor(digits.target))
 train_data, validation_data, test_data = random_split(data, [1152, 285, 360])
 # The ranks divide each batch of 64, and evaluate each sample once.
-loader = hvd.DataLoader(train_data, 64, shuffle=True, global_batch=True, remainder="uneven")
-validation = hvd.DataLoader(validation_data, 64, remainder="uneven")
-test = hvd.DataLoader(test_data, 64, remainder="uneven")
+loader = hvd.DataLoader(train_data, 64, shuffle=True, global_batch=True)
+validation = hvd.DataLoader(validation_data, 64)
+test = hvd.DataLoader(test_data, 64)
 
 model = nn.Sequential(nn.Linear(64, 128), nn.ReLU(), nn.Dropout(0.2), nn.Linear(128, 10)).to(device)
 optimizer = hvd.DistributedOptimizer(

@@ -79,7 +79,8 @@ def main():
     state = hvd.shard_in_node(model, args.compression, mesh=mesh)
     optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3)
 
-    with Checkpointer(args.checkpoint_dir, every_steps=50) as checkpoint:
+    may_change = ["--steps", "--node-size"]
+    with Checkpointer(args.checkpoint_dir, every_steps=50, may_change=may_change) as checkpoint:
         checkpoint.track(model=model, optimizer=optimizer, reduction=state)
         for step in range(checkpoint.restore() or 0, args.steps):
             generator = torch.Generator().manual_seed(step * hvd.size() + hvd.rank())

@@ -1,6 +1,7 @@
 """Crash-safe checkpoints that resume on any world size.
 
-Training scripts use ``Checkpointer``. ``Store`` reads and manages a checkpoint directory.
+Training scripts use ``Checkpointer``. ``load`` reads single objects of any run, and ``Store``
+manages a checkpoint directory.
 """
 
 # Start with checkpointer.py. A save goes through save_session, writer, save and planner in saving/,
@@ -9,7 +10,8 @@ Training scripts use ``Checkpointer``. ``Store`` reads and manages a checkpoint 
 
 from hpc_dl.checkpoint.checkpointer import Checkpointer
 from hpc_dl.checkpoint.parts import Part
+from hpc_dl.checkpoint.restoring.load import load
 from hpc_dl.checkpoint.store import Store
 from hpc_dl.errors import CheckpointError, Interrupted
 
-__all__ = ["CheckpointError", "Checkpointer", "Interrupted", "Part", "Store"]
+__all__ = ["CheckpointError", "Checkpointer", "Interrupted", "Part", "Store", "load"]

@@ -2,7 +2,8 @@
 
 A checkpoint is a directory such as ``step-000000120.7``, the 7th save, after 120 steps. Each rank
 writes a shard into it. The manifest commits the checkpoint: it is written last and removed first.
-Directories are never rewritten, so a step that is saved twice has two.
+Directories are never rewritten, so a step that is saved twice has two. The checkpoint with the name
+``best`` is the newest one in ``_named/best``, a checkpoint directory of its own.
 
 We assume what local file systems, NFS, Lustre and GPFS provide: rename and mkdir are atomic across
 hosts, data survives a power failure after ``fsync``, and close-to-open consistency.
@@ -31,18 +32,21 @@ from hpc_dl.checkpoint.format.files import (
     remove_folder,
     write_durably,
 )
-from hpc_dl.checkpoint.format.manifest import Manifest
+from hpc_dl.checkpoint.format.manifest import EXPLICIT_KEY, NAME_KEY, Manifest
 from hpc_dl.checkpoint.format.reader import CheckpointFiles, read_states
 from hpc_dl.checkpoint.format.shards import read_shards
 from hpc_dl.checkpoint.format.tree import Flat
 from hpc_dl.checkpoint.storage.lock import RESERVE, RESERVE_BYTES, Lock
 from hpc_dl.core.retries import retry, without_waiting
-from hpc_dl.errors import CheckpointError
+from hpc_dl.errors import CheckpointError, OptionError
 
 log = logging.getLogger("hpc_dl.checkpoint")
 
 MANIFEST = "manifest.json"
+NAMED = "_named"
 _FOLDER = re.compile(r"step-(\d+)\.(\d+)")
+#: A name is a directory's, and must not read as a step on the command line.
+_NAME = re.compile(r"(?!\d+$)\w[\w.=+-]{0,99}")
 
 
 class Entry(NamedTuple):
@@ -52,6 +56,11 @@ class Entry(NamedTuple):
     attempt: int
     folder: Path
     manifest: Manifest
+
+    @property
+    def name(self) -> str | None:
+        """The name of a named checkpoint, or None."""
+        return self.manifest.facts.get(NAME_KEY)
 
 
 class Contents(NamedTuple):
@@ -77,6 +86,17 @@ class Contents(NamedTuple):
         ]
 
 
+class _Kind(NamedTuple):
+    """The facts of a manifest that decide how long its checkpoint is kept."""
+
+    is_finite: bool
+    is_explicit: bool
+
+    @classmethod
+    def of(cls, manifest: Manifest) -> "_Kind":
+        return cls(manifest.divergence is None, bool(manifest.facts.get(EXPLICIT_KEY)))
+
+
 class Store:
     """A checkpoint directory. Any process may read it, but only one rank of one job modifies it.
 
@@ -89,8 +109,30 @@ class Store:
         self.root = root
         self._lock = lock
         self._writing: set[Path] = set()
-        self._finite: dict[Path, tuple[bytes, bool]] = {}
-        """For each decoded or written manifest, its hash and whether the parameters are finite."""
+        self._kinds: dict[Path, tuple[bytes, _Kind]] = {}
+        """The hash and the kind of each decoded or written manifest."""
+
+    def named(self, name: str) -> "Store":
+        """Return the directory of the checkpoint with a name, which need not exist yet.
+
+        Raises:
+            OptionError: The name is not valid.
+        """
+        if not isinstance(name, str) or not _NAME.fullmatch(name):
+            raise OptionError(
+                f"{name!r} is not a valid name for a checkpoint; use a word such as 'best', with "
+                "up to 100 letters, digits and the characters _ . = + -, and not only digits"
+            )
+        return Store(self.root / NAMED / name, self._lock)
+
+    def names(self) -> list[str]:
+        """Return the names of the named checkpoints, in alphabetical order."""
+        names = sorted(path.name for path in _list(self.root / NAMED))
+        return [name for name in names if _NAME.fullmatch(name) and self.named(name).has_saves()]
+
+    def has_saves(self) -> bool:
+        """Return whether any save was completed, without reading a manifest."""
+        return any(not _has_no_manifest(folder) for _, _, folder in self._folders())
 
     def last_attempt(self) -> int:
         """Return the sequence number of the latest save, or 0 if there is none."""
@@ -119,7 +161,7 @@ class Store:
             with without_waiting():  # A later save can clean up as well.
                 if folder not in self._writing and _has_no_manifest(folder):
                     self._clear(folder)
-        if not exists(self.root / RESERVE):
+        if self.root.parent.name != NAMED and not exists(self.root / RESERVE):
             write_durably(self.root / RESERVE, [bytes(RESERVE_BYTES)])
         # An aborted save's number is not reused, because a rank may still be writing to its
         # directory.
@@ -150,7 +192,7 @@ class Store:
                 "checkpoints are kept"
             ) from error
         write_durably(folder / MANIFEST, [text])
-        self._finite[folder] = xxhash.xxh3_128_digest(text), manifest.divergence is None
+        self._kinds[folder] = xxhash.xxh3_128_digest(text), _Kind.of(manifest)
         self._writing.discard(folder)
         return Entry(manifest.step, _numbers(folder)[0], folder, manifest)
 
@@ -249,29 +291,34 @@ class Store:
                 )
 
     def prune(
-        self, keep: int | None, spare: Container[int] = (), keep_every: int | None = None
+        self,
+        keep: int | None,
+        spare: Container[int] = (),
+        keep_every: int | None = None,
+        keep_explicit: bool = False,
     ) -> list[Path]:
         """Remove old checkpoints and the remains of aborted saves.
 
         Checkpoints with non-finite parameters do not count toward ``keep``, so they never displace
         finite ones. The newest checkpoint is kept in either case, for debugging. A checkpoint that
-        cannot be read is kept, and does not count either.
+        cannot be read is kept, and does not count either. Named checkpoints are never removed.
 
         Args:
             keep: The number of checkpointed steps to keep, or None to keep all.
             spare: Additional steps to keep, because they are being read.
             keep_every: Never delete checkpoints at multiples of this many steps.
+            keep_explicit: Also keep the newest ``keep`` steps that the script has saved itself.
 
         Returns:
             The removed directories.
         """
         self._check_lock()
-        complete: list[tuple[int, int, Path, bool]] = []
+        complete: list[tuple[int, Path, _Kind]] = []
         damaged = []
         old = []
         for attempt, step, folder in self._folders():
             try:
-                complete.append((attempt, step, folder, self._is_finite(folder)))
+                complete.append((step, folder, self._kind(folder)))
             except FileNotFoundError:
                 if folder not in self._writing:
                     old.append(folder)
@@ -280,15 +327,19 @@ class Store:
             except CheckpointError:
                 damaged.append((attempt, step, folder))
         of_step: dict[tuple[int, bool], Path] = {}
-        for _, step, folder, finite in complete:
-            of_step.setdefault((step, finite), folder)
+        explicit: dict[int, Path] = {}
+        for step, folder, kind in complete:
+            of_step.setdefault((step, kind.is_finite), folder)
+            if keep_explicit and kind.is_finite and kind.is_explicit:
+                explicit.setdefault(step, folder)
         newest = [folder for (_, finite), folder in of_step.items() if finite or keep is None][
             :keep
         ]
         oldest = min((_numbers(folder)[0] for folder in newest), default=0)
-        stay = {*newest, *(folder for _, _, folder, _ in complete[: 1 if keep else 0])}
+        stay = {*newest, *(folder for _, folder, _ in complete[: 1 if keep else 0])}
+        stay.update(list(explicit.values())[:keep])
         stay |= {folder for (step, _), folder in of_step.items() if _is_multiple(step, keep_every)}
-        old[:0] = [folder for _, _, folder, _ in complete if folder not in stay] + [
+        old[:0] = [folder for _, folder, _ in complete if folder not in stay] + [
             folder
             for attempt, step, folder in damaged
             if attempt < oldest and not _is_multiple(step, keep_every)
@@ -296,17 +347,17 @@ class Store:
         with without_waiting():  # The next save tries again.
             return [f for f in old if _numbers(f)[1] not in spare and self._clear(f)]
 
-    def _is_finite(self, folder: Path) -> bool:
-        """Return whether a checkpoint's parameters are finite, decoding its manifest at most once.
+    def _kind(self, folder: Path) -> _Kind:
+        """Return the kind of a checkpoint, decoding its manifest at most once.
 
         The file is still read, so that a checkpoint that was damaged since displaces no other.
         """
         with without_waiting():
             text = read_file(folder / MANIFEST)
         digest = xxhash.xxh3_128_digest(text)
-        if folder not in self._finite or self._finite[folder][0] != digest:
-            self._finite[folder] = digest, Manifest.decode(text).divergence is None
-        return self._finite[folder][1]
+        if folder not in self._kinds or self._kinds[folder][0] != digest:
+            self._kinds[folder] = digest, _Kind.of(Manifest.decode(text))
+        return self._kinds[folder][1]
 
     def read(self, entry: Entry, rank: int, paths: Container[str] | None = None) -> Flat:
         """Read the state that one rank saved, optionally only the tensors in ``paths``.
@@ -343,18 +394,12 @@ class Store:
 
     def _folders(self) -> list[tuple[int, int, Path]]:
         """Return (attempt, step, directory) for every checkpoint, newest first."""
-        try:
-            paths = retry(lambda: list(self.root.iterdir()), self.root)
-        except FileNotFoundError:
-            return []
-        except OSError as error:
-            raise disk_error("read", self.root, error) from error
-        folders = [path for path in paths if _FOLDER.fullmatch(path.name)]
+        folders = [path for path in _list(self.root) if _FOLDER.fullmatch(path.name)]
         return sorted(((*_numbers(folder), folder) for folder in folders), reverse=True)
 
     def _clear(self, folder: Path) -> bool:
         """Remove a checkpoint; return False and log a warning if that fails."""
-        self._finite.pop(folder, None)
+        self._kinds.pop(folder, None)
         try:
             if is_link(folder):  # Its target belongs to another run, or to an archive.
                 remove_file(folder)
@@ -372,6 +417,16 @@ def not_skipped(error: CheckpointError, folder: Path) -> StorageError:
         f"{error}. {folder.name} may be intact, so it is not skipped: run the same command again "
         "when it can be read, or move that directory away to resume from an older checkpoint"
     )
+
+
+def _list(folder: Path) -> list[Path]:
+    """Return the entries of a directory, or none if it does not exist."""
+    try:
+        return retry(lambda: list(folder.iterdir()), folder)
+    except FileNotFoundError:
+        return []
+    except OSError as error:
+        raise disk_error("read", folder, error) from error
 
 
 def _entry(folder: Path, text: bytes | None = None) -> Entry:

@@ -12,10 +12,10 @@ import numpy as np
 from rich.table import Table
 from rich.text import Text
 
-from hpc_dl.cli.data_output import column_text, printable, progress, size_text
+from hpc_dl.cli.data_output import column_text, printable, progress
 from hpc_dl.cli.data_pack import pack_command
 from hpc_dl.cli.output import console
-from hpc_dl.core.text import plural
+from hpc_dl.core.text import plural, size_text
 from hpc_dl.data.image_decoding import require_pillow
 from hpc_dl.data.packed.index import ShardFile, verify_shard
 from hpc_dl.data.packed.manifest import Column, DatasetManifest, read_manifest

@@ -8,9 +8,8 @@ from contextlib import contextmanager
 import click
 from rich.console import Console
 
-from hpc_dl.core.text import plural, shortened
+from hpc_dl.core.text import plural, shortened, size_text
 from hpc_dl.data.packed.manifest import Column
-from hpc_dl.launch.staging.listing import size_text as size_text
 from hpc_dl.observe.progress import make_bar
 
 #: Seconds between the lines of progress where there is no terminal.

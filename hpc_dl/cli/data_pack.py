@@ -8,10 +8,10 @@ from typing import Any
 import click
 import numpy as np
 
-from hpc_dl.cli.data_output import column_text, notes, progress, size_text
+from hpc_dl.cli.data_output import column_text, notes, progress
 from hpc_dl.cli.options import parse_size
 from hpc_dl.core.resources import cores
-from hpc_dl.core.text import plural
+from hpc_dl.core.text import plural, size_text
 from hpc_dl.data.packed.dataset import PackedDataset
 from hpc_dl.data.packed.manifest import MANIFEST, DatasetManifest
 from hpc_dl.data.packing.conversations import describe_losses

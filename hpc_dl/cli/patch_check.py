@@ -14,7 +14,8 @@ MODULES = (
     *("torch.patches", "torch.sync.patches", "torch.parallel.patches", "torch.pipelining.patches"),
     *("launch.rank.attachment", "launch.rank.lightning_guard", "torch.lightning.patches"),
     *("tensorflow.patches", "keras.patches", "keras.callbacks.patches", "keras.jax.patches"),
-    "checkpoint.rehearsal.patches",
+    *("checkpoint.rehearsal.patches", "checkpoint.script_checks.patches"),
+    "checkpoint.parts.patches",
 )
 #: For each adapter, the libraries of which it needs one.
 _FRAMEWORKS = {

@@ -23,7 +23,6 @@ from hpc_dl.cli.run_health import (
     describe_goodput,
     describe_hang,
     final_failure,
-    format_bytes,
     format_hours,
     memory_table,
     memory_warnings,
@@ -45,7 +44,7 @@ from hpc_dl.cli.run_status import (
 )
 from hpc_dl.core.redaction import redact, redact_command
 from hpc_dl.core.step_clock import PARTS
-from hpc_dl.core.text import plural
+from hpc_dl.core.text import plural, size_text
 from hpc_dl.errors import CheckpointError, DataError, OptionError
 from hpc_dl.health import goodput as accounting
 from hpc_dl.health.goodput import Goodput
@@ -402,7 +401,7 @@ def _checkpoints(run: Path) -> TableRows:
         entries = Store(run / "checkpoints").contents().complete
     rows = []
     for entry in entries[:MOST_CHECKPOINTS]:
-        size = format_bytes(sum(file.bytes for file in entry.manifest.files))
+        size = size_text(sum(file.bytes for file in entry.manifest.files))
         ranks = plural(entry.manifest.size, "rank")
         saved = entry.manifest.created
         with suppress(ValueError):  # In local time, like the events.
@@ -438,7 +437,7 @@ def _facts(
         rows.append(("training time", duration(latest["seconds"])))
     for name, label in _MEMORY.items():
         if is_number(summary.get(name)):
-            rows.append((f"{label}, rank 0", format_bytes(summary[name])))
+            rows.append((f"{label}, rank 0", size_text(summary[name])))
     return rows
 
 

@@ -9,6 +9,7 @@ from itertools import pairwise
 from pathlib import Path
 
 from hpc_dl.core.framework_variables import expand_hosts
+from hpc_dl.core.text import size_text
 from hpc_dl.health.goodput import TRAINING, AllocatedPeriod, Goodput, Period, divide
 from hpc_dl.health.ledger import Ledger, read_ledgers
 from hpc_dl.health.memory import NodeMemoryUsage, read_memory, read_oom_kill
@@ -184,15 +185,10 @@ def memory_table(nodes: Sequence[NodeMemoryUsage]) -> tuple[list[str], list[list
     columns += ["device memory", "peak", "capacity"] if has_devices else []
     rows = []
     for node in sorted(heapq.nlargest(MAX_NODES, nodes, key=fullness)):
-        limit = f"{format_bytes(node.limit)} ({node.source})"
+        limit = f"{size_text(node.limit)} ({node.source})"
         devices = (node.device_used, node.device_peak, node.device_total) if has_devices else ()
-        sizes = [format_bytes(node.used), format_bytes(node.peak), limit]
+        sizes = [size_text(node.used), size_text(node.peak), limit]
         largest = node.largest.removeprefix("the largest process is ")
-        rows.append([node.node, *sizes, *map(format_bytes, devices), largest])
+        rows.append([node.node, *sizes, *map(size_text, devices), largest])
     caption = f"Showing the {len(rows)} fullest of {len(nodes):,} nodes."
     return [*columns, "largest process"], rows, caption if len(nodes) > len(rows) else ""
-
-
-def format_bytes(count: float) -> str:
-    """Format a size in MB or GB."""
-    return f"{count / 1e9:,.1f} GB" if count >= 1e9 else f"{count / 1e6:.1f} MB"

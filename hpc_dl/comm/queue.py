@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from hpc_dl.comm.protocol import T
+from hpc_dl.core.collective_calls import calls
 
 
 class QueuedWork:
@@ -70,6 +71,7 @@ class CommQueue:
 
         A nested call runs immediately.
         """
+        calls.count += 1
         work = QueuedWork(call)
         if not self._threaded or self.is_here():
             with self.running:
@@ -93,6 +95,7 @@ class CommQueue:
 
     def run(self, call: Callable[[], T]) -> T:
         """Run ``call`` after all earlier calls, and return its result."""
+        calls.count += 1
         if (here := threading.get_ident()) == self._caller:  # The outer call holds the lock.
             return call()
         if not self.idle():

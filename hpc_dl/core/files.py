@@ -5,7 +5,7 @@ import os
 import secrets
 import stat
 import tempfile
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
 
@@ -116,6 +116,21 @@ def is_own_folder(path: Path) -> bool:
     except (FileNotFoundError, NotADirectoryError, PermissionError):
         return False
     return stat.S_ISDIR(status.st_mode) and status.st_uid == os.getuid()
+
+
+def cache_folder(name: str, environ: Mapping[str, str] = os.environ) -> Path:
+    """Return ``$XDG_CACHE_HOME/hpc_dl/NAME``, by default below ``~/.cache``.
+
+    Raises:
+        OSError: There is no home directory, and the temporary fallback is not private.
+    """
+    base = environ.get("XDG_CACHE_HOME")
+    with suppress(RuntimeError):  # A container may run with a user ID that has no home.
+        return Path(base or Path.home() / ".cache", "hpc_dl", name).absolute()
+    # Cached files are installed and run, so other users must not be able to write here.
+    folder = Path(tempfile.gettempdir(), f"hpc_dl-{os.getuid()}")
+    make_private_folder(folder)
+    return folder / name
 
 
 def make_private_folder(path: Path) -> None:

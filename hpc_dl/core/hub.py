@@ -1,11 +1,12 @@
 """Find the files of a Transformers model, in a directory or on the Hugging Face Hub."""
 
-import importlib
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from hpc_dl.errors import MissingComponentError, OptionError
+from hpc_dl.core.lazy import require
+from hpc_dl.errors import OptionError
 
 CONFIG = "config.json"
 GENERATION_CONFIG = "generation_config.json"
@@ -29,13 +30,7 @@ def import_transformers(purpose: str) -> Any:
     Raises:
         MissingComponentError: It is not installed.
     """
-    try:
-        return importlib.import_module("transformers")
-    except ImportError as error:
-        raise MissingComponentError(
-            f"{purpose} needs Transformers, which cannot be imported ({error}); run "
-            "`pip install 'hpc_dl[transformers]'`"
-        ) from error
+    return require("transformers", purpose, "hpc_dl[transformers]")
 
 
 def model_folder(name: str, patterns: Sequence[str] = DESCRIPTION_PATTERNS) -> Path:
@@ -47,20 +42,37 @@ def model_folder(name: str, patterns: Sequence[str] = DESCRIPTION_PATTERNS) -> P
     """
     if Path(name).is_dir():
         return Path(name)
+    remedy = f"run `hf download {name}` on a login node first"
+    with _downloading(f"{name} is not a directory", remedy) as hub:
+        return Path(hub.snapshot_download(name, allow_patterns=list(patterns)))
+
+
+def download(repository: str, file: str, subject: str, remedy: str) -> Path:
+    """Download a file of a model repository unless it is cached, and return its path.
+
+    Args:
+        repository: A name on the Hub, such as ``distilbert/distilgpt2``.
+        file: The file's name in the repository.
+        subject: The start of an error message, such as ``"NAME is not a directory"``.
+        remedy: What to do on a machine without internet access.
+
+    Raises:
+        MissingComponentError: huggingface_hub is not installed.
+        OptionError: The download failed.
+    """
+    with _downloading(subject, remedy) as hub:
+        return Path(hub.hf_hub_download(repository, file))
+
+
+@contextmanager
+def _downloading(subject: str, remedy: str) -> Iterator[Any]:
+    hub = require("huggingface_hub", f"{subject}, and downloading it", "hpc_dl[transformers]")
     try:
-        from huggingface_hub import snapshot_download
-    except ImportError as error:
-        raise MissingComponentError(
-            f"{name} is not a directory, and downloading it requires huggingface_hub, which is not "
-            "installed; run `pip install 'hpc_dl[transformers]'`"
-        ) from error
-    try:
-        return Path(snapshot_download(name, allow_patterns=list(patterns)))
+        yield hub
     except Exception as error:  # Network errors and invalid names have no common base class.
         reason = (str(error).strip() or repr(error)).splitlines()[0]
         raise OptionError(
-            f"{name} is not a directory and cannot be downloaded ({reason}); without internet "
-            f"access, run `hf download {name}` on a login node first"
+            f"{subject} and cannot be downloaded ({reason}); without internet access, {remedy}"
         ) from error
 
 

@@ -2,16 +2,29 @@
 
 A crash or a full disk can leave a torn line, and a reader may see one that is still being written.
 Readers skip every line that they cannot parse, and a writer starts a new line after a torn one.
+The supervisor imports this module under Python 3.6.
 """
 
 import json
 import os
-from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import (
+    Any,
+    Callable,
+    Dict,
+    Iterable,
+    Iterator,
+    List,
+    NamedTuple,
+    Tuple,
+    Type,
+    TypeVar,
+    Union,
+)
 
 T = TypeVar("T")
+Line = TypeVar("Line", str, bytes)
 Fields = TypeVar("Fields", bound=NamedTuple)
 
 #: The number of bytes at the end of a log that `read_tails` reads first.
@@ -35,7 +48,7 @@ def append_line(path: Path, line: str, *, mode: int = 0o666, durable: bool = Fal
             os.fsync(file.fileno())
 
 
-def parse_object(line: str | bytes) -> dict[str, Any]:
+def parse_object(line: Union[str, bytes]) -> Dict[str, Any]:
     """Parse a JSON object; raises ``ValueError`` or ``TypeError`` for anything else."""
     found = json.loads(line)
     if not isinstance(found, dict):
@@ -43,21 +56,21 @@ def parse_object(line: str | bytes) -> dict[str, Any]:
     return found
 
 
-def parse_fields(kind: type[Fields], line: str | bytes) -> Fields:
+def parse_fields(kind: Type[Fields], line: Union[str, bytes]) -> Fields:
     """Parse a JSON object as a named tuple, ignoring the fields of later versions."""
     make: Callable[..., Fields] = kind
     return make(**{name: v for name, v in parse_object(line).items() if name in kind._fields})
 
 
-def read_log(path: Path, parse: Callable[[bytes], T]) -> list[T]:
+def read_log(path: Path, parse: Callable[[bytes], T]) -> List[T]:
     """Return the parsed lines of a log, oldest first. A missing or unreadable log is empty."""
     try:
-        return _parse_lines(path.read_bytes().splitlines(), parse)
+        return parse_lines(path.read_bytes().splitlines(), parse)
     except OSError:
         return []
 
 
-def read_tails(path: Path, parse: Callable[[bytes], T]) -> Iterator[tuple[list[T], bool]]:
+def read_tails(path: Path, parse: Callable[[bytes], T]) -> Iterator[Tuple[List[T], bool]]:
     """Yield the parsed lines of ever longer tails of a log, and whether each is the whole log."""
     with suppress(OSError), path.open("rb") as file:
         size = file.seek(0, os.SEEK_END)
@@ -66,13 +79,14 @@ def read_tails(path: Path, parse: Callable[[bytes], T]) -> Iterator[tuple[list[T
             start = file.seek(max(0, size - length))
             lines = file.read(size - start).splitlines()
             whole_lines = lines[1:] if start else lines
-            yield _parse_lines(whole_lines, parse), start == 0
+            yield parse_lines(whole_lines, parse), start == 0
             if start == 0:
                 return
             length *= 8
 
 
-def _parse_lines(lines: Iterable[bytes], parse: Callable[[bytes], T]) -> list[T]:
+def parse_lines(lines: Iterable[Line], parse: Callable[[Line], T]) -> List[T]:
+    """Return the parsed lines, without the damaged ones."""
     found = []
     for line in lines:
         with suppress(ValueError, TypeError, KeyError, RecursionError):

@@ -6,6 +6,7 @@ script uses it.
 
 import importlib
 import random
+import shlex
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -24,20 +25,15 @@ def lazy_exports(
 
     Args:
         package: The package's ``__name__``.
-        exports: Maps each module to the names that it provides, as ``name`` or ``alias=name``. None
-            may be the name of a submodule, whose import would replace it.
+        exports: Maps each module to the names that it provides, none of which may be the name of a
+            submodule, whose import would replace it.
     """
     namespace = vars(sys.modules[package])
-    sources = {
-        alias: (module, name or alias)
-        for module, names in exports.items()
-        for alias, _, name in (entry.partition("=") for entry in names)
-    }
+    sources = {name: module for module, names in exports.items() for name in names}
 
     def get_attribute(name: str) -> Any:
         if name in sources:
-            module, original = sources[name]
-            namespace[name] = getattr(importlib.import_module(module), original)
+            namespace[name] = getattr(importlib.import_module(sources[name]), name)
             return namespace[name]
         if name.isidentifier() and not name.startswith("_"):
             try:
@@ -53,6 +49,27 @@ def lazy_exports(
         return sorted({*namespace, *namespace.get("__all__", ())})
 
     return get_attribute, list_attributes
+
+
+def require(module: str, purpose: str, requirement: str, alternative: str = "") -> Any:
+    """Import and return a module of an optional library.
+
+    Args:
+        module: Its name.
+        purpose: What needs it, such as ``"reading HDF5 files"``.
+        requirement: What pip has to install, such as ``"hpc_dl[hdf5]"``.
+        alternative: Appended to the error message.
+
+    Raises:
+        MissingComponentError: It cannot be imported.
+    """
+    try:
+        return importlib.import_module(module)
+    except ImportError as error:
+        raise MissingComponentError(
+            f"{purpose} needs the package {module.partition('.')[0]}, which cannot be imported "
+            f"({error}); run `pip install {shlex.quote(requirement)}`{alternative}"
+        ) from error
 
 
 def is_instance(value: object, module: str, name: str) -> bool:

@@ -4,6 +4,8 @@ import logging
 
 log = logging.getLogger("hpc_dl.omissions")
 
+#: Begins each error that refuses a checkpoint for the world size; `launch` looks for it.
+RESIZE_REFUSED = "this world size cannot continue the checkpoint"
 #: The warnings that this process has logged, each with its kind.
 reported: dict[str, str] = {}
 

@@ -55,7 +55,8 @@ def on_uncaught_exit(callback: Callable[[object], None]) -> None:
 
 def watch_exits(callback: Callable[[object], None]) -> None:
     """Call ``callback`` with the argument of each ``sys.exit``, before the exception is raised."""
-    _exit_watchers.append(callback)
+    if callback not in _exit_watchers:
+        _exit_watchers.append(callback)
     _track_exits.install()
 
 

@@ -1,6 +1,7 @@
 """The samplers of this process, for the packages that do not import ``hpc_dl.data``."""
 
 import weakref
+from collections import Counter
 from typing import NamedTuple, Protocol
 
 
@@ -26,13 +27,43 @@ class Sampler(Protocol):
     def size(self) -> int:
         """The number of ranks that share a global batch."""
 
+    @property
+    def epoch(self) -> int:
+        """The current epoch."""
+
     def _use(self) -> SamplerUse: ...
 
 
-#: Whether this process continues a run of release 0.5.0, in which all instances of
-#: ``hvd.DataLoader`` with a default seed drew the same random numbers.
-has_unsalted_seeds = False
+#: The number of calls of ``optimizer.count_samples``, which take the place of ``sampler.weight``.
+sample_counts = 0
+#: The last step that a ``Checkpointer`` has counted, saved or restored.
+_step = 0
+#: The loaders of each kind that have been created since.
+_created = Counter[object]()
 _samplers = weakref.WeakValueDictionary[int, Sampler]()
+
+
+def note_sample_count() -> None:
+    """Record that the script weights its gradients with ``optimizer.count_samples``."""
+    global sample_counts
+    sample_counts += 1
+
+
+def note_step(step: int) -> None:
+    """Record the step of the run, from which `number_loader` counts."""
+    global _step
+    if step != _step:
+        _step = step
+        _created.clear()
+
+
+def number_loader(kind: object) -> tuple[int, int]:
+    """Return the step of the run, and how many loaders of a kind it has created since.
+
+    Unlike a count since the start of the process, this is the same in a resumed run.
+    """
+    _created[kind] += 1
+    return _step, _created[kind] - 1
 
 
 def register_sampler(sampler: Sampler) -> None:

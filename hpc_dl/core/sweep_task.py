@@ -47,6 +47,10 @@ class SweepTask(NamedTuple):
         """Return whether other tasks may name this path by accident."""
         return not any(map(path.is_relative_to, self.unclaimed))
 
+    def is_shared(self, path: Path) -> bool:
+        """Return whether ``HPC_DL_SHARED_PATHS`` gives this path to all tasks."""
+        return any(map(path.is_relative_to, self.unclaimed[1:]))
+
     def owner(self, path: Path) -> str | None:
         """Return the index of the task that has claimed a path, if any."""
         link = self._link(path)

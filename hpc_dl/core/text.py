@@ -1,4 +1,7 @@
-"""Formatting of counts, ranks and lists for log lines and error messages."""
+"""Formatting of counts, sizes, ranks and lists for log lines and error messages.
+
+The staging agents import this module, so it may use only the standard library.
+"""
 
 from collections.abc import Iterable, Sequence
 
@@ -15,6 +18,19 @@ def plural(count: int, noun: str) -> str:
         else:
             noun += "s"
     return f"{count:,} {noun}"
+
+
+def size_text(count: float) -> str:
+    """Format a byte count with a decimal unit.
+
+    >>> size_text(1_234_567), size_text(999_999), size_text(12)
+    ('1.23 MB', '1 MB', '12 bytes')
+    """
+    for unit in ("bytes", "kB", "MB", "GB"):
+        if count < 999.5:
+            return f"{count:.3g} {unit}"
+        count /= 1000
+    return f"{count:.3g} TB"
 
 
 def shortened(names: Sequence[object], most: int = 5) -> str:

@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING, BinaryIO
 import numpy as np
 from numpy.typing import NDArray
 
+from hpc_dl.core.lazy import require
 from hpc_dl.core.retries import retry
-from hpc_dl.errors import DataError, MissingComponentError
+from hpc_dl.errors import DataError
 
 if TYPE_CHECKING:
     from PIL import Image
@@ -37,13 +38,7 @@ _JPEG_OTHERS = frozenset((0xFFC4, 0xFFDB, 0xFFDD, 0xFFE0, 0xFFE2, 0xFFFE))
 
 def require_pillow() -> None:
     """Raise ``MissingComponentError`` unless Pillow is installed."""
-    try:
-        import PIL  # noqa: F401
-    except ImportError as error:
-        raise MissingComponentError(
-            "image files are decoded by Pillow, which is not installed; "
-            "run `pip install 'hpc_dl[jobs]'`"
-        ) from error
+    require("PIL", "decoding images", "hpc_dl[jobs]")
 
 
 def decode_image(path: str | os.PathLike[str]) -> "Image.Image":

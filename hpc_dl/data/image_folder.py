@@ -53,11 +53,11 @@ class DecodedImages(ABC):
     def batch(self, indices: Indices, epoch: int = 0) -> Batch:
         """Decode images into a normalized float32 batch of shape (batch, 3, size, size).
 
-        An image that cannot be decoded is replaced, label included, by the next one that can, and a
-        warning names the file.
+        With augmentation, an image that cannot be decoded is replaced, label included, by the next
+        one that can, and a warning names the file.
 
         Raises:
-            DataError: Too many images cannot be decoded.
+            DataError: Too many images cannot be decoded, or any without augmentation.
         """
 
         def load(index: np.int64) -> tuple[Pixels, int]:
@@ -79,7 +79,7 @@ class DecodedImages(ABC):
             uint8 pixels of shape (batch, size, size, 3), and the labels.
 
         Raises:
-            DataError: Too many images cannot be decoded.
+            DataError: Too many images cannot be decoded, or any without augmentation.
         """
         pixels = np.empty((len(indices), self.size, self.size, 3), np.uint8)
         labels = np.empty(len(indices), np.int64)
@@ -112,6 +112,11 @@ class DecodedImages(ABC):
             found = (found + 1) % len(self)
 
     def _add_broken(self, index: int, error: DataError) -> None:
+        if not self.augment:
+            raise DataError(
+                f"{error}. Another image in its place would falsify an evaluation. "
+                "`hpc-dl data pack` leaves out the files that it cannot read"
+            ) from error
         known = index in self._broken
         self._broken.add(index)
         if len(self._broken) > min(BROKEN + len(self) // 100, len(self) - 1):
@@ -178,9 +183,9 @@ def image_folder(
 ) -> ImageFolder:
     """Open the images under ``folder/CLASS/...`` as a dataset that decodes them on demand.
 
-    All images are scaled to 8 bits. A file that cannot be decoded is replaced by the next image. If
-    the number of such files exceeds 10 plus 1% of all images, the dataset counts as corrupt, and
-    reading it raises an error.
+    All images are scaled to 8 bits. Reading a file that cannot be decoded raises an error. With
+    ``augment=True``, as in training, the next image takes its place, unless the number of such
+    files exceeds 10 plus 1% of all images.
 
     Args:
         folder: A directory with one subdirectory per class; their sorted names define the labels.

@@ -19,6 +19,7 @@ from hpc_dl.core import run_files
 from hpc_dl.core.files import replace_file
 from hpc_dl.core.launcher_env import NEW_RUN_DIR, RUN_DIR, SAVE_SIGNAL, find_place
 from hpc_dl.core.processes import descendants
+from hpc_dl.core.text import size_text
 from hpc_dl.health import memory_usage
 from hpc_dl.health.memory_usage import ROOT, DeviceMemoryUsage, Limit
 
@@ -211,8 +212,9 @@ class MemoryWatch:
         # of the remaining memory.
         self._next_warning = limit.used + max((limit.total - limit.used) // 2, limit.total // 100)
         self._warning = (
-            f"{node.host} is near its memory limit: {_size(limit.used)} of {_size(limit.total)} "
-            f"({limit.source}); {self._describe_growing() or self._describe_largest()}"
+            f"{node.host} is near its memory limit: {size_text(limit.used)} of "
+            f"{size_text(limit.total)} ({limit.source}); "
+            f"{self._describe_growing() or self._describe_largest()}"
         )
         node.say(f"{self._warning}. A script with a Checkpointer saves now")
         for rank in node.ranks:
@@ -243,7 +245,7 @@ class MemoryWatch:
         if not self._processes:
             return ""
         pid, process = max(self._processes.items(), key=lambda item: item[1].size)
-        return f"the largest process is {process.name} (pid {pid}), with {_size(process.size)}"
+        return f"the largest process is {process.name} (pid {pid}), with {size_text(process.size)}"
 
     def _describe_growing(self) -> str:
         if not self._processes:
@@ -252,8 +254,8 @@ class MemoryWatch:
         if process.growth < _LEAST_GROWTH * self._limit.total:
             return ""
         return (
-            f"{process.name} (pid {pid}) has grown by {_size(process.growth)} to "
-            f"{_size(process.size)} in {process.samples[-1][0] - process.base[0]:.0f} s"
+            f"{process.name} (pid {pid}) has grown by {size_text(process.growth)} to "
+            f"{size_text(process.size)} in {process.samples[-1][0] - process.base[0]:.0f} s"
         )
 
 
@@ -273,7 +275,7 @@ class MemoryLog:
 
 def record_oom_kill(node: str, victim: str, limit: Limit, suspect: str = "") -> OomKill:
     """Record a kill in the run directory, where the launcher and the supervisor look for it."""
-    where = f"{node} ({limit.source}: {_size(limit.total)})"
+    where = f"{node} ({limit.source}: {size_text(limit.total)})"
     message = f"out of memory on {where}: the kernel killed {victim}"
     kill = OomKill(time.time(), node, f"{message}; {suspect}" if suspect else message)
     if run := os.environ.get(RUN_DIR) or os.environ.get(NEW_RUN_DIR):
@@ -316,7 +318,3 @@ def _write(path: Path, value: object) -> None:
     with suppress(OSError):  # The samples are not worth ending the job for.
         path.parent.mkdir(parents=True, exist_ok=True)
         replace_file(path, [json.dumps(value).encode()], durable=False, several_writers=True)
-
-
-def _size(count: float) -> str:
-    return f"{count / 1e9:.1f} GB" if count >= 1e9 else f"{count / 1e6:.0f} MB"

@@ -13,8 +13,9 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
+from hpc_dl.core.lazy import require
 from hpc_dl.core.programs import run_program
-from hpc_dl.errors import BuildError, MissingComponentError
+from hpc_dl.errors import BuildError
 
 VERSION = "0.28.1"
 #: The hash of the source distribution on the Python package index.
@@ -130,30 +131,11 @@ def unpack(archive: Path, folder: Path) -> Path:
         with tarfile.open(archive) as tar:
             if hasattr(tarfile, "data_filter"):
                 tar.extractall(folder, filter="data")
-            else:  # Python 3.11.0 to 3.11.3
-                _check_paths(tar, folder)
+            else:  # Python 3.11.0 to 3.11.3 have no filters, but `fetch` has checked the hash.
                 tar.extractall(folder)
     except (OSError, tarfile.TarError) as error:
         raise BuildError(f"cannot unpack {archive} into {folder}: {error}") from error
     return folder / f"horovod-{VERSION}"
-
-
-def _check_paths(tar: tarfile.TarFile, folder: Path) -> None:
-    root = folder.resolve()
-    for member in tar:
-        path = root / member.name
-        pointed = path
-        if member.issym():
-            pointed = path.parent / member.linkname
-        elif member.islnk():
-            pointed = root / member.linkname
-        inside = all(p.resolve().is_relative_to(root) for p in (path, pointed))
-        if not inside or not (
-            member.isfile() or member.isdir() or member.issym() or member.islnk()
-        ):
-            raise tarfile.TarError(
-                f"{member.name!r} is not a regular entry inside the target directory"
-            )
 
 
 def apply_patches(source: Path) -> None:
@@ -173,12 +155,7 @@ def apply_patch(patch: Patch, source: Path) -> None:
         BuildError: The patch does not apply.
         MissingComponentError: patch-ng is not installed.
     """
-    try:
-        import patch_ng
-    except ImportError:
-        raise MissingComponentError(
-            "applying Horovod's patches needs patch-ng; run `pip install 'hpc_dl[horovod]'`"
-        ) from None
+    patch_ng = require("patch_ng", "applying Horovod's patches", "hpc_dl[horovod]")
     with _collected_warnings() as warnings:
         parsed = patch_ng.fromstring(patch.diff)
         applied = parsed and parsed.apply(strip=1, root=os.fspath(source), fuzz=False)

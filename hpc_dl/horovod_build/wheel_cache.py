@@ -7,15 +7,13 @@ name and hash. That file is written last, so an interrupted build never looks co
 import contextlib
 import hashlib
 import json
-import os
 import sys
-import tempfile
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from hpc_dl.core.file_locks import lock_file
-from hpc_dl.core.files import NO_LOCKS, make_private_folder, replace_file
+from hpc_dl.core.files import NO_LOCKS, cache_folder, replace_file
 from hpc_dl.errors import BuildError
 
 METADATA = "wheel.json"
@@ -87,23 +85,12 @@ def default_folder(environ: Mapping[str, str]) -> Path:
     Raises:
         BuildError: There is no home directory, and the temporary fallback is not private.
     """
-    base = environ.get("XDG_CACHE_HOME")
     try:
-        return (Path(base) if base else Path.home() / ".cache") / "hpc_dl" / "wheels"
-    except RuntimeError:  # no home: a container that runs with a user id that has no name
-        return _private_folder() / "wheels"
-
-
-def _private_folder() -> Path:
-    # Wheels are installed from here, so other users must not be able to write to it.
-    folder = Path(tempfile.gettempdir()) / f"hpc_dl-{os.getuid()}"
-    try:
-        make_private_folder(folder)
+        return cache_folder("wheels", environ)
     except OSError as error:
         raise BuildError(
-            f"no home directory, and {folder} cannot be used: {error}; {_CACHE_HINT}"
+            f"no home directory, and a temporary one cannot be used: {error}; {_CACHE_HINT}"
         ) from None
-    return folder
 
 
 def find_wheel(folder: Path, key: Key) -> CachedWheel | None:

@@ -1,19 +1,23 @@
 """``hpc_dl.run``: call a function on new ranks, from a program or notebook that is not a rank."""
 
-import importlib.util
+import json
 import os
 import secrets
 import sys
 import tempfile
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO, TypeVar
 
+import cloudpickle
+
 from hpc_dl.core.launcher_env import LAUNCH_SECRET, find_place
 from hpc_dl.core.signing import dumps, loads
-from hpc_dl.errors import LaunchError, MissingComponentError
+from hpc_dl.errors import LaunchError
 from hpc_dl.launch.driver.hosts import parse_hosts
 from hpc_dl.launch.driver.request import Request, launch
+from hpc_dl.observe import sources
 
 T = TypeVar("T")
 
@@ -51,7 +55,6 @@ def run(
         verbose: Ignored, like ``use_mpi`` and ``use_gloo``; accepted for Horovod compatibility.
 
     Raises:
-        MissingComponentError: ``func`` is defined in the main script and cloudpickle is missing.
         OptionError: ``hosts`` is invalid or has fewer than ``num_proc`` slots.
         LaunchError: A rank failed. Its traceback has already been printed.
     """
@@ -65,8 +68,9 @@ def run(
     with tempfile.TemporaryDirectory(prefix=".hpc_dl.run.", dir="." if hosts else None) as folder:
         call = Path(folder, "call").resolve()
         # sys.path comes first, because unpickling the function imports its module.
-        function = _pickled((func, args, kwargs or {}), func, key)
-        call.write_bytes(dumps((sys.path, bytes(function)), key=key))
+        function = dumps((func, args, kwargs or {}), cloudpickle.dump, key)
+        program = _describe_call(func, args, kwargs or {})
+        call.write_bytes(dumps((sys.path, program, bytes(function)), key=key))
         request = Request(
             __name__,
             [str(call)],
@@ -85,23 +89,25 @@ def run(
         return [loads(path.read_bytes(), key=key) for path in paths]
 
 
+def _describe_call(
+    func: Callable[..., object], args: Sequence[object], kwargs: Mapping[str, object]
+) -> sources.Program:
+    """Return the caller's command, with the arguments of the call that are plain values."""
+    caller = sources.current_program()
+    words = [f"function={getattr(func, '__qualname__', type(func).__name__)}"]
+    for name, value in {**{f"args.{n}": x for n, x in enumerate(args)}, **kwargs}.items():
+        with suppress(TypeError, ValueError):
+            words.append(f"{name}={json.dumps(value, sort_keys=True)}")
+    file = caller.file and os.path.abspath(caller.file)
+    return sources.Program(caller.name, file, [*words, *caller.arguments])
+
+
 def _binary_stream(name: str) -> BinaryIO:
     """Return a standard stream in binary mode. The streams of a notebook accept only text."""
     stream: BinaryIO = (
         getattr(getattr(sys, name), "buffer", None) or getattr(sys, f"__{name}__").buffer
     )
     return stream
-
-
-def _pickled(value: object, func: Callable[..., object], key: bytes) -> memoryview:
-    if importlib.util.find_spec("cloudpickle") is not None:
-        return dumps(value, importlib.import_module("cloudpickle").dump, key)
-    if getattr(func, "__module__", "__main__") == "__main__":
-        raise MissingComponentError(
-            f"{func!r} is defined in the main program, which the ranks cannot import; run `pip "
-            "install cloudpickle`, or move the function into a module"
-        )
-    return dumps(value, key=key)
 
 
 def _result_path(call: Path, rank: int) -> Path:
@@ -111,11 +117,11 @@ def _result_path(call: Path, rank: int) -> Path:
 def _call_function(call: Path) -> None:
     """Call the pickled function on this rank, and write its result to a file."""
     key = os.environ[LAUNCH_SECRET].encode()
-    sys.path[:], function = loads(call.read_bytes(), key=key)
+    sys.path[:], sources.called, function = loads(call.read_bytes(), key=key)
     func, args, kwargs = loads(function, key=key)
     del function  # The arguments may be large.
     result = func(*args, **kwargs)
-    _result_path(call, find_place().rank or 0).write_bytes(_pickled(result, func, key))
+    _result_path(call, find_place().rank or 0).write_bytes(dumps(result, cloudpickle.dump, key))
 
 
 if __name__ == "__main__":

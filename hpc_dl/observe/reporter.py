@@ -9,6 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from hpc_dl.core.json_lines import parse_object
 from hpc_dl.core.retries import is_transient, retry, without_waiting
 from hpc_dl.errors import DataError, OptionError
 from hpc_dl.observe.divergence import NON_FINITE, describe_divergence, mark_non_finite, non_finite
@@ -32,6 +33,7 @@ PAUSE = 1.0
 #: Keys of a record that the recorder sets. A metric of such a name gets the prefix `RENAMED`.
 _RESERVED = ("seconds", "steps_per_second", NON_FINITE)
 RENAMED = "reported_"
+_NOT_METRICS = ("step", "epoch", *_RESERVED)
 
 
 class Reporter:
@@ -192,6 +194,8 @@ class ReportRecorder:
         self._last: dict[tuple[str, ...], int] = {}
         """For each set of metric names, its last step in this epoch."""
         self._latest: dict[str, Any] = {}
+        self._former_summary: Record = {}
+        """The summary that an earlier start has left, if it had completed the run."""
         self._unwritten: Record | None = None
         """The last report, if rate limiting has skipped it."""
 
@@ -293,23 +297,31 @@ class ReportRecorder:
         """Open the metrics file, continuing any earlier start, and return the current step."""
         found = self._recorder.read()
         records = found or []
-        last = records[-1] if records else {}
         if step is None:
             step = training_steps(records)[-1] + 1 if records else 1
-        if epoch is None:
-            self._epoch = last.get("epoch")
-        kept = _keep_before(records, names, step, self._epoch if epoch is None else epoch)
+        position = step
+        if epoch is None and (reached := _step_of_own_count(records, names, step)) is not None:
+            position = self._step = reached
         summary = self.folder / SUMMARY
-        with suppress(OSError), without_waiting():  # The end of this start replaces it anyway.
-            if retry(summary.exists, summary):
-                if found is not None and not kept:
-                    raise OptionError(
-                        f"{self.folder} holds a completed run, but this one starts from the "
-                        "beginning; pass a different --run-dir"
-                    )
+        is_complete = False
+        with suppress(OSError, ValueError, TypeError), without_waiting():
+            if is_complete := retry(summary.exists, summary):
+                self._former_summary = parse_object(summary.read_bytes())
+        kept = _keep_before(records, names, position, epoch, is_complete)
+        if is_complete:
+            if found is not None and not kept:
+                raise OptionError(
+                    f"{self.folder} holds a completed run, but this one starts from the "
+                    "beginning; pass a different --run-dir"
+                )
+            with suppress(OSError), without_waiting():  # The end of this start replaces it anyway.
                 retry(summary.unlink, summary)
+        if epoch is None:
+            self._epoch = _epoch_after(records, kept, position)
         if found is not None:
-            self._drop(records, kept, step)
+            self._drop(records, kept, position)
+        for record in kept:  # This start may not report these metrics again.
+            self._latest |= {name: x for name, x in record.items() if name not in _NOT_METRICS}
         if kept:  # A replacement for rank 0 was already running during part of the recorded time.
             since = self._begin if self._is_start else time.monotonic()
             self._begin = since - kept[-1].get("seconds", 0.0)
@@ -334,7 +346,9 @@ class ReportRecorder:
             self._begin_epoch(step)
             return
         if (records := self._recorder.read()) is not None:
-            kept = _keep_before(records, names, step, self._epoch if epoch is None else epoch)
+            kept = _keep_before(records, names, step, epoch)
+            if epoch is None:
+                self._epoch = _epoch_after(records, kept, step)
             self._drop(records, kept, step)
         self._before = None
 
@@ -374,6 +388,9 @@ class ReportRecorder:
                 "versions": versions(),
             }
             summary = make_summary(facts, time.monotonic() - self._begin, "steps", self._speed())
+            former = self._former_summary
+            if former.get("steps") == summary["steps"]:  # This start has trained nothing.
+                summary |= {key: former[key] for key in summary.keys() & former.keys()}
             summary |= _rename(_numbers(self._latest), summary)
             try:
                 self._recorder.write_summary(summary)
@@ -406,29 +423,60 @@ def _numbers(values: Mapping[str, Any]) -> dict[str, float | None]:
     return found
 
 
+def _epoch_after(records: Sequence[Record], kept: Sequence[Record], step: int) -> int | None:
+    """Return the epoch of a report that names none, and that follows the ``kept`` records."""
+    if not kept:
+        return None
+    begins_count = training_steps(kept)[-1] > step
+    return (records if begins_count else kept)[-1].get("epoch")
+
+
+def _step_of_own_count(
+    records: Sequence[dict[str, Any]], names: Sequence[str], count: int
+) -> int | None:
+    """Return the training step for a report of metrics with their own count, or else None."""
+    steps = training_steps(records)
+    own = [
+        (record["step"], step)
+        for record, step in zip(records, steps, strict=True)
+        if record.get("step", step) != step and record.keys() - _NOT_METRICS == set(names)
+    ]
+    return next((step for earlier, step in own if earlier >= count), steps[-1]) if own else None
+
+
 def _keep_before(
-    records: Sequence[dict[str, Any]], names: Sequence[str], step: int, epoch: int | None
+    records: Sequence[dict[str, Any]],
+    names: Sequence[str],
+    step: int,
+    epoch: int | None,
+    is_complete: bool = False,
 ) -> list[dict[str, Any]]:
-    """Return the records that precede a step, plus that step's records of other metrics.
+    """Return the records that precede a report, including those of other metrics at its step.
 
     Args:
         records: All records, oldest first.
         names: The metrics that are being reported.
         step: The step at which they are reported.
-        epoch: The epoch of that step, if known.
+        epoch: The epoch of that step. Without it, the step belongs to the latest count of steps.
+        is_complete: Whether the run has ended, so that later reports of this step may not recur.
     """
-    same_step, steps = [], training_steps(records)
+    same_step: list[dict[str, Any]] = []
+    steps = training_steps(records)
     for number in range(len(records), 0, -1):
         record = records[number - 1]
-        known = record.get("epoch", 1)
+        known = record.get("epoch", 0 if epoch == 0 else 1)
         if epoch is not None and known != epoch:
             is_older = known < epoch
         else:
-            is_older = steps[number - 1] < step
-            if steps[number - 1] == step and not set(names) <= record.keys():
-                same_step.append(record)
+            ends_count = number < len(steps) and steps[number - 1] > steps[number]
+            is_older = steps[number - 1] < step or (epoch is None and ends_count)
         if is_older:
             return [*records[:number], *same_step[::-1]]
+        if steps[number - 1] == step and epoch in (None, known):
+            if not set(names) <= record.keys():
+                same_step.append(record)
+            elif names and not is_complete:
+                same_step.clear()
     return same_step[::-1]
 
 

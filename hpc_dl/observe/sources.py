@@ -1,13 +1,14 @@
-"""Checksums of a script's code and configuration files, which its checkpoints record."""
+"""Find the script's command, and take checksums of its code and configuration files."""
 
 import os
 import sys
 import zlib
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import cache
 from itertools import islice
 from pathlib import Path
+from typing import NamedTuple
 
 from hpc_dl.core.launcher_env import SNAPSHOT, real_path
 from hpc_dl.core.run_identity import named_path
@@ -15,78 +16,131 @@ from hpc_dl.health.instrumentation import CONFIGURATION, observed, unwatched_fil
 
 #: The most modules, and the most configuration files. Every manifest lists them.
 _MAX_FILES = 250
-#: The most entries to look at in one place, since a dataset may lie beside the script.
-_MAX_ENTRIES = 2000
 #: A larger file is data.
 _MAX_BYTES = 1 << 20
 
-#: The resolved path of each file in `source_checksums`.
-_targets: dict[str, str] = {}
+
+class Program(NamedTuple):
+    """The script that trains, with its arguments."""
+
+    name: str
+    file: str | None
+    """None in an interactive session, which has no project."""
+    arguments: Sequence[str]
+
+
+#: Replaces the command line in the ranks of ``hpc_dl.run``, whose own says nothing.
+called: Program | None = None
+
+
+def current_program() -> Program:
+    """Describe the script of this process."""
+    if called is not None:
+        return called
+    main = sys.modules.get("__main__")
+    # Python deletes `__file__` when the script ends, before a save at exit.
+    file = getattr(main, "__file__", getattr(getattr(main, "__loader__", None), "path", None))
+    arguments = sys.argv[1:]
+    hydra = sys.modules.get("hydra.core.hydra_config")
+    if hydra is not None and hydra.HydraConfig.initialized():
+        # The trials of --multirun share one command line.
+        config = hydra.HydraConfig.get()
+        overrides = sys.modules["omegaconf"].OmegaConf.to_container(config.overrides.task)
+        arguments = [*overrides, f"--config-name={config.job.config_name}"]
+    elif file is None and "ipykernel" in sys.modules:
+        arguments = []  # They name the connection file of one kernel.
+    return Program(os.path.basename(sys.argv[0]), file, arguments)
+
+
+@unwatched_files()
+def source_checksums(also: Iterable[str] = ()) -> dict[str, int]:
+    """Return the CRC-32 of each file, by its path from the script's directory.
+
+    The files are the script's own modules, and the configuration files that it has read but not
+    written. In a job with a code snapshot, ``open`` gives the submitted contents.
+
+    Args:
+        also: The names of further files, which the script may not have read yet.
+    """
+    program = current_program()
+    if program.file is None:
+        return {}
+    home = _home(program.file)
+    paths = [*_own_modules(program.file), *islice(_configuration_files(program), _MAX_FILES)]
+    # The names in a checkpoint are not to be trusted.
+    paths += [os.path.join(home, x) for x in also if x.endswith((*CONFIGURATION, ".py"))]
+    outputs = written_files()
+    named = {_name(path, home): path for path in paths}
+    checksums = {name: _checksum(path) for name, path in named.items() if name not in outputs}
+    return {name: checksum for name, checksum in checksums.items() if checksum is not None}
+
+
+def written_files() -> set[str]:
+    """Return the names of the files that this process has both read and written."""
+    file = current_program().file
+    if file is None:
+        return set()
+    return {_name(path, _home(file)) for path in observed.written.intersection(list(observed.read))}
 
 
 @cache
-@unwatched_files()
-def source_checksums() -> dict[str, int]:
-    """Return the CRC-32 of each file, by its path from the script's directory. Call it on one rank.
-
-    The first result is kept, because later edits do not reach the running script. In a job with a
-    code snapshot, ``open`` gives the submitted contents.
-    """
-    script = getattr(sys.modules.get("__main__"), "__file__", None)
-    checksums: dict[str, int] = {}
-    if script is None:  # An interactive session has no project.
-        return checksums
-    home = Path(real_path(script)).parent
-    configuration = dict.fromkeys(_configuration_files(Path(script).parent))
-    for path in (*islice(_own_modules(), _MAX_FILES), *islice(configuration, _MAX_FILES)):
-        with suppress(OSError):
-            if path.is_file() and path.stat().st_size <= _MAX_BYTES:
-                # A link keeps its name, so that giving it another target counts as an edit.
-                name = os.path.relpath(Path(real_path(path.parent), path.name), home)
-                checksums[name] = zlib.crc32(path.read_bytes())
-                _targets[name] = real_path(path)
-    return checksums
+def _home(script: str) -> str:
+    return os.path.dirname(real_path(script))
 
 
-def may_have_read(name: str) -> bool:
-    """Return False for a file of `source_checksums` that the script is known not to have read."""
-    if name.endswith(".py") or observed.configurations is None:
-        return True
-    target = _targets[name]
-    # Comparing names first avoids resolving every file of a dataset.
-    names = (os.path.basename(name), os.path.basename(target))
-    paths = [path for path in observed.configurations.copy() if os.path.basename(path) in names]
-    return any(real_path(path) == target for path in paths)
+@cache
+def _name(path: str, home: str) -> str:
+    # A link keeps its name, so that giving it another target counts as an edit.
+    folder, name = os.path.split(path)
+    return os.path.relpath(os.path.join(real_path(folder), name), home)
 
 
-def _own_modules() -> Iterator[Path]:
-    """Yield the files of the script and of the imported modules that are not installed."""
+@cache
+def _checksum(path: str) -> int | None:
+    """Read a file only once, because later edits do not reach the running script."""
+    with suppress(OSError):
+        if os.path.isfile(path) and os.path.getsize(path) <= _MAX_BYTES:
+            return zlib.crc32(Path(path).read_bytes())
+    return None
+
+
+@cache
+def _own_modules(script: str) -> list[str]:
+    """Return the files of the script and of the modules so far imported that are not installed."""
     libraries = [os.path.dirname(os.__file__), Path(__file__).parents[1], os.environ.get(SNAPSHOT)]
     prefixes = tuple(f"{folder}/" for folder in libraries if folder)
+    files = [script]
     for module in list(sys.modules.values()):
         with suppress(AttributeError):
             # getattr() would make a lazy module import itself.
-            file = str(object.__getattribute__(module, "__dict__").get("__file__"))
-            is_installed = "/site-packages/" in file or "/dist-packages/" in file
-            if file.endswith(".py") and not is_installed and not file.startswith(prefixes):
-                yield Path(file)
+            files.append(str(object.__getattribute__(module, "__dict__").get("__file__")))
+    code = (file for file in files if file.endswith(".py"))
+    own = [file for file in code if not (_is_installed(file) or file.startswith(prefixes))]
+    return [os.path.abspath(file) for file in own[:_MAX_FILES]]
 
 
-def _configuration_files(home: Path) -> Iterator[Path]:
-    """Yield the files that may configure the script in ``home``, the most likely ones first."""
-    for path in map(named_path, sys.argv[1:]):
-        if path.endswith((*CONFIGURATION, ".json", ".py")):
-            yield Path(path)
-    with suppress(OSError):
-        for folder in dict.fromkeys((home, Path.cwd())):
-            with os.scandir(folder) as entries:
-                names = sorted(entry.name for entry in islice(entries, _MAX_ENTRIES))
-            for name in names:
-                if name.endswith(CONFIGURATION) or ("config" in name and name.endswith(".json")):
-                    yield folder / name
-                elif name in ("conf", "config", "configs"):
-                    below = sorted(islice((folder / name).rglob("*"), _MAX_ENTRIES))
-                    yield from (x for x in below if x.suffix in (*CONFIGURATION, ".json"))
-    with suppress(KeyError, OSError):
-        copied = os.fsdecode(Path(os.environ[SNAPSHOT], "index").read_bytes()).split("\0")
-        yield from (Path(path) for path in copied if path.endswith((*CONFIGURATION, ".json")))
+def _is_installed(path: str) -> bool:
+    return "/site-packages/" in path or "/dist-packages/" in path
+
+
+def _configuration_files(program: Program) -> Iterator[str]:
+    """Yield the files that the script has read, and that an argument names or its project holds."""
+    assert program.file is not None
+    try:
+        named = {os.path.abspath(named_path(word)) for word in program.arguments}
+        project = {_home(program.file), os.path.dirname(os.path.abspath(program.file)), os.getcwd()}
+    except OSError:  # The working directory has been removed.
+        return
+    # A configuration in Python is run, which cannot be told from an import.
+    yield from sorted(path for path in named if path.endswith(".py"))
+    for path in list(observed.read):
+        if path in named or any(_configures(path, folder) for folder in project):
+            yield path
+
+
+def _configures(path: str, project: str) -> bool:
+    name = path.removeprefix(project + os.sep)
+    if name == path or _is_installed(path) or "/." in f"/{name}":
+        return False
+    # JSON is as often data.
+    return not name.endswith(".json") or os.sep not in name or "conf" in name

@@ -5,7 +5,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from hpc_dl.core.framework_versions import require_version
-from hpc_dl.errors import MissingComponentError, OptionError
+from hpc_dl.core.lazy import require
+from hpc_dl.errors import OptionError
 from hpc_dl.planning.scenario import MATRICES, VOCABULARY
 from hpc_dl.world.layout import ModelLimits
 
@@ -93,14 +94,8 @@ def read_transformer(name: str, lora: int | None = None) -> Transformer:
         OptionError: There is no such config, or it is not that of a causal language model.
         MissingComponentError: Transformers is not installed.
     """
-    try:
-        import torch
-        import transformers
-    except ImportError as error:
-        raise MissingComponentError(
-            "--model needs PyTorch and Transformers; run `pip install torch transformers`, or "
-            "pass --params"
-        ) from error
+    torch = require("torch", "--model", "hpc_dl[torch]", ", or pass --params")
+    transformers = require("transformers", "--model", "hpc_dl[transformers]", ", or pass --params")
     if not Path(name).exists() and (name.endswith(".json") or name.startswith((".", "/", "~"))):
         raise OptionError(f"--model {name}: there is no such file or directory")
     try:
@@ -120,10 +115,7 @@ def _with_lora(model: Any, rank: int) -> Any:
     """Add adapters to a model on the ``meta`` device, as ``--lora`` of the language job does."""
     import torch
 
-    try:
-        import peft
-    except ImportError as error:
-        raise MissingComponentError("--lora needs peft; run `pip install peft`") from error
+    peft = require("peft", "--lora", "peft")
     with torch.device("meta"), warnings.catch_warnings(action="ignore"):
         try:
             return peft.get_peft_model(model, peft.LoraConfig(r=rank, target_modules="all-linear"))

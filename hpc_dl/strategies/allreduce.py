@@ -161,11 +161,9 @@ class AllReduceRunner(StrategyRunner):
         if values is None:
             self._reduced = None
         else:
-            touched = state.get("touched")  # Missing in checkpoints of the first release.
-            if touched is None:
-                touched = np.ones(len(self._model.unit.segments), bool)
+            touched = np.full(len(self._model.unit.segments), state["touched"], bool)
             values = flat.copy_to(values, self._model.dtype, self._device)
-            self._reduced = AverageResult(values, True, False, np.array(touched))
+            self._reduced = AverageResult(values, True, False, touched)
         self._average.load(state["compression"])
 
 

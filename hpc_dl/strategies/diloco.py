@@ -50,10 +50,10 @@ class DiLoCo(Strategy):
         checks.momentum(momentum=self.momentum)
 
     def __str__(self) -> str:
-        # Checkpoints store this text, and those of earlier releases have no fragments.
-        later = {"fragments": 1, "delay": 0}
+        # Checkpoints store this text, so its wording must not change.
+        hidden = {"fragments": 1, "delay": 0}
         options = ((field.name, getattr(self, field.name)) for field in fields(self) if field.repr)
-        shown = [f"{key}={value!r}" for key, value in options if (key, value) not in later.items()]
+        shown = [f"{key}={value!r}" for key, value in options if (key, value) not in hidden.items()]
         return f"{type(self).__qualname__}({', '.join(shown)})"
 
     @takes_tensors
@@ -394,13 +394,11 @@ class OuterRunner(GlobalModelRunner):
             self._wait(self._transfer)
         super().load_state_dict(state)
         self._phase, self._transfer = int(state["alone"]), None
-        # Earlier releases sent the whole model, and saved these entries at the top.
-        fragments = state.get("fragments", {"0": state})
         for index, fragment in enumerate(self._fragments):
-            saved = fragments[str(index)]
+            saved = state["fragments"][str(index)]
             fragment.samples, fragment.steps = float(saved["samples"]), int(saved["alone"])
             fragment.average.load(saved["compression"])
-        if (saved := state.get("transfer")) is not None:
+        if (saved := state["transfer"]) is not None:
             sent, average = (
                 [self._from_saved(saved[key][str(i)]) for i in range(len(saved[key]))]
                 for key in ("sent", "average")

@@ -145,8 +145,7 @@ class _PostLocal(_LocalSgd):
         return {**super().state_dict(), "synchronous": first}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        # Earlier releases averaged weights in this phase, too, and their runs continue that way.
-        if (first := state.get("synchronous")) is None:
+        if (first := state["synchronous"]) is None:
             self._first = None
         else:
             self._first = self._first or AllReduceRunner(self._setting, delayed=0)

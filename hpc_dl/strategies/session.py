@@ -16,6 +16,7 @@ from hpc_dl.compress import Policy
 from hpc_dl.compress.compatibility import check_error_feedback, family_of
 from hpc_dl.compress.policy import without_default_warmups
 from hpc_dl.core.launcher_env import REHEARSAL
+from hpc_dl.core.samplers import note_sample_count
 from hpc_dl.core.text import list_ranks
 from hpc_dl.errors import MismatchError, OptionError, UnsupportedError
 from hpc_dl.strategies import flat
@@ -33,6 +34,7 @@ from hpc_dl.strategies.base import (
 from hpc_dl.strategies.diloco import DiLoCo, SparseLoCo
 from hpc_dl.strategies.flat import AcceleratorModel, Flat, ParameterAccess
 from hpc_dl.strategies.local_sgd import PostLocal, averages_gradients
+from hpc_dl.strategies.migration import migrate
 from hpc_dl.strategies.periodic import (
     GLOBAL_WEIGHTS,
     LASTING_KEYS,
@@ -170,6 +172,7 @@ class StrategySession:
         if not number > 0:
             raise OptionError(f"count_samples({number}); valid: a number above 0")
         self._samples = float(number)
+        note_sample_count()
 
     @property
     def _overlapped(self) -> OverlappedAverage | None:
@@ -703,12 +706,14 @@ class StrategySession:
         if not states or self._is_outdated:  # An outdated strategy restarts anyway.
             return
         saved = states[rank if len(states) == size else 0]
+        if saved_strategy(saved):
+            saved = migrate(saved, self.strategy)
         given = saved_strategy(saved) or "all-reduced gradients"
         if self.resumes_exactly(saved):
             # A rollback may return to before the first step.
-            if not saved.get("started", True) or type(self._runner) is SingleRank:
+            if not saved["started"] or type(self._runner) is SingleRank:
                 self.stop()
-            self.finished, self._final_checksum = bool(saved["finished"]), saved.get("checksum")
+            self.finished, self._final_checksum = bool(saved["finished"]), saved["checksum"]
             self._has_new_rank_state = True
             if self._runner is None:
                 self._loaded = saved["replica"]
@@ -720,11 +725,11 @@ class StrategySession:
             raise OptionError(f"{mismatch}; load it before the first step")
         self.stop()  # A rollback may return to the checkpoint of a run on another world size.
         own = saved["replica"] if saved_strategy(saved) else {}
-        # Keras and earlier releases save the global state with each rank.
+        # With `saves_global_state`, each rank has saved the global state.
         keys = [OUTER_MOMENTUM] if saved.get("finished") else [GLOBAL_WEIGHTS, OUTER_MOMENTUM]
         if "meetings" in own:
             self._loaded_global.update({key: own[key] for key in keys if key in own})
-            self._earlier_steps = int(own["steps"]) + int(own.get("earlier", 0))
+            self._earlier_steps = int(own["steps"]) + int(own["earlier"])
         if self._group.comm.rank == 0:
             log.warning(
                 "%s. The strategy restarts from %s; updates that were not sent yet are lost",

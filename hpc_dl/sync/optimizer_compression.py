@@ -25,7 +25,6 @@ from hpc_dl.sync.rank_state import (
     RESHARDED,
     WARMUP_KEY,
     describe_mismatch,
-    with_stored_warmups,
 )
 from hpc_dl.sync.reducer import report_loss
 from hpc_dl.sync.selector import CompressionSelector
@@ -350,7 +349,6 @@ class OptimizerCompression:
             if mismatch := find_size_mismatch(saved, reducer):
                 self.reject_state(mismatch)
                 return
-        saved = with_stored_warmups(saved)
         self.selector.load_state_dict(saved)
         self._unattached = {name: state for name, state in saved.items() if name != CHOICE_KEY}
         has_steps = any("step" in state for state in saved.values())

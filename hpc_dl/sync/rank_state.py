@@ -32,16 +32,6 @@ def describe_mismatch(name: str, key: str, value: Array, size: int) -> str:
     )
 
 
-def with_stored_warmups(saved: Saved) -> Saved:
-    """Give a warm-up of 0 to the states that ``eden`` saved in 0.5.0, which had none by default.
-
-    Only ``eden`` has magnitudes. A run that switches to it from another compressor keeps the
-    default warm-up.
-    """
-    none = {WARMUP_KEY: np.array(0, np.int64)}
-    return {name: none | state if "magnitudes" in state else state for name, state in saved.items()}
-
-
 def reshard(states: Sequence[Saved], *, op: Op = Op.AVERAGE, size: int | None = None) -> Saved:
     """Merge the compression states of all ranks into one state for a different world size.
 

@@ -8,8 +8,6 @@ import numpy as np
 
 from hpc_dl.compress import Policy, policy_of
 from hpc_dl.compress.policy import (
-    DEFAULT_CANDIDATES,
-    FORMER_CANDIDATES,
     longest_warmup,
     without_default_warmups,
 )
@@ -44,11 +42,8 @@ class CompressionSelector:
             from hpc_dl.sync.auto import choose
 
             self._chooser = choose.Chooser(policy.auto, group.counter("compression.auto"))
-            specs = tuple(policy.auto.candidates)
-            if specs in (DEFAULT_CANDIDATES, DEFAULT_CANDIDATES[:-1]):  # with or without eden
-                specs += FORMER_CANDIDATES
-            policies = [policy_of(spec) for spec in specs]
-            # A choice has no warm-up if 0.5.0 stored it, or if `auto` has returned to it.
+            policies = [policy_of(spec) for spec in policy.auto.candidates]
+            # A choice has no warm-up if `auto` has returned to it.
             policies += [without_default_warmups(policy) for policy in policies]
             self._candidates = {_spec(policy): policy for policy in policies}
 

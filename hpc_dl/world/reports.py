@@ -45,6 +45,7 @@ def report(
 
     Args:
         step: Steps completed so far, across epochs. Defaults to the previous value plus one.
+            Pass it in a script that resumes, so that repeated steps replace their records.
         of: Total number of steps, for the time estimate. Defaults to the previous value.
         epoch: The current epoch.
         **metrics: Numbers, or single-element arrays or tensors.

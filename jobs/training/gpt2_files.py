@@ -19,7 +19,8 @@ from hpc_dl.checkpoint.format.tree import tensor_of
 from hpc_dl.core.arrays import StoredTensor, host_view
 from hpc_dl.core.arrays.tensor_shard import read_box
 from hpc_dl.core.files import replace_file
-from hpc_dl.data import Bytes, Tokenizer, TokenizerFile, hub
+from hpc_dl.core.hub import download
+from hpc_dl.data import Bytes, Tokenizer, TokenizerFile
 from hpc_dl.data.text.tokens import bytes_as_json
 from hpc_dl.errors import CheckpointError, DataError, OptionError
 from hpc_dl.jobs.models.gpt_torch import EPSILON, GPT, Sizes
@@ -276,5 +277,5 @@ def _download(name: str) -> Path:
         f"{name} is not a directory",
         f"run `hf download {name}` on a login node first",
     )
-    paths = [hub.download(name, file, subject, remedy) for file in (TOKENIZER, WEIGHTS, CONFIG)]
+    paths = [download(name, file, subject, remedy) for file in (TOKENIZER, WEIGHTS, CONFIG)]
     return paths[-1].parent

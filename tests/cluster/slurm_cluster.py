@@ -16,12 +16,12 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
+from network_hosts import Hosts
+from network_hosts import unavailable as no_hosts
 from waiting import wait_until
 
 from hpc_dl.errors import MissingComponentError
 from hpc_dl.launch.ports import free_port
-from hpc_dl.testing.hosts import Hosts
-from hpc_dl.testing.hosts import unavailable as no_hosts
 
 #: Seconds for any one command, far above what it takes.
 TIMEOUT = 240.0

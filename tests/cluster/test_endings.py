@@ -145,9 +145,9 @@ def test_an_unchanged_lightning_script_loses_no_step(cluster: Cluster, tmp_path:
     cluster.slurm("scancel", "--batch", "--signal=USR1", job)
     wait_for_the_end(tmp_path / "run")
     log = log_of(tmp_path / "run")
-    (saved,) = re.findall(r"Lightning has saved \S+hpc_ckpt_1.ckpt at step (\d+)", log)
+    (saved,) = re.findall(r"Lightning has saved \S+hpc_dl_requeue_1.ckpt at step (\d+)", log)
     assert re.findall(r"begins at step (\d+)", log) == ["0", "0", saved, saved]
-    assert not list(tmp_path.glob("hpc_ckpt_*"))  # A later `test` or `fit` would load it.
+    assert not list(tmp_path.glob("hpc_dl_requeue_*"))  # A later `test` or `fit` would load it.
 
 
 @pytest.mark.slow

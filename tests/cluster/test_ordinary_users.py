@@ -75,7 +75,10 @@ def test_a_colleague_sees_that_a_submitted_run_has_failed(site: UsersCluster) ->
     own = site.status("alice", "run")
     seen = site.status("bob", "run")
     assert (own["state"], own["code"]) == ("failed", 3)
-    assert seen == own
+    assert "exit code 3" in own["said"]
+    assert seen == own | {
+        "said": "error in rank 0 on h1; only the run's owner can read the message"
+    }
     assert site.users.readable_with("bob", SECRET) == []
     assert "ask the run's owner" in site.run_as("bob", "hpc-dl", "resume", "run", code=1)
     report = site.run_as("bob", "hpc-dl", "report", "run", "-o", "../bob/report.html")

@@ -89,7 +89,7 @@ def test_a_cancelled_lightning_run_keeps_its_checkpoint_from_the_next_run(
     assert "from 0 with lr 0.001" in log_of(tmp_path / "second")
     assert cluster.hpc_dl(tmp_path, "resume", "first", "--wait").returncode == 0
     assert f"from {saved} with lr 0.1" in log_of(tmp_path / "first")
-    assert not list(tmp_path.glob("hpc_ckpt_*"))
+    assert not list(tmp_path.glob("hpc_dl_requeue_*"))
 
 
 def test_only_the_failed_task_of_an_array_runs_again(cluster: Cluster, tmp_path: Path) -> None:

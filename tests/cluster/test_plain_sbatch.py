@@ -15,7 +15,6 @@ from hpc_dl.launch.slurm.record import history
 
 pytestmark = [pytest.mark.system, pytest.mark.needs("slurm")]
 
-RELEASED_SCRIPT = Path(__file__).with_name("srun_0.4.0.sbatch")
 OWN_HANDLER = """\
 signal.signal(signal.SIGUSR1, lambda *_: sys.exit())
 say("ready", start)
@@ -74,11 +73,10 @@ def test_a_job_is_requeued_only_if_it_has_stopped_on_the_warning(
     early = "start or wait_for_warning()\n" + NUMPY
     training = Job(cluster, tmp_path / "training", "mpirun", NUMPY, slow_starts=1)
     starting = Job(cluster, tmp_path / "start up", "srun", early, slow_starts=1)
-    released = Job(cluster, tmp_path / "released", RELEASED_SCRIPT, NUMPY, slow_starts=1)
     finishing = Job(cluster, tmp_path / "finishing", "horovod", "wait_for_warning()")
     failing = Job(cluster, tmp_path / "failing", "srun", "wait_for_warning(); 1 / 0")
     cancelled = Job(cluster, tmp_path / "cancelled", "mpirun", NUMPY, slow_starts=1)
-    for job in (starting, training, released, finishing, failing):
+    for job in (starting, training, finishing, failing):
         job.warn()
     cancelled.wait_for("ready")
     cancelled.hpc_dl("cancel")
@@ -92,7 +90,7 @@ def test_a_job_is_requeued_only_if_it_has_stopped_on_the_warning(
     cancelled.ends_as("CANCELLED", 0)
     assert len(cancelled.saved_steps()) == 1, cancelled.log
     control.ends_as("COMPLETED", 0)
-    for job in (training, starting, released):
+    for job in (training, starting):
         job.ends_as("COMPLETED", 1)
         assert len(job.saved_steps()) == 1, job.log
         assert job.weights() == control.weights()
@@ -260,32 +258,6 @@ def test_misplaced_commands_are_explained(cluster: Cluster, tmp_path: Path) -> N
     twice.ends_as("FAILED", 0)
     assert twice.log.count("write `exec hpc-dl supervise") == 1
     assert "its own --run-dir" in twice.log
-
-
-@pytest.mark.slow
-def test_strict_mode_a_failed_setup_and_a_busy_controller(cluster: Cluster, tmp_path: Path) -> None:
-    text = RELEASED_SCRIPT.read_text()
-    fails_once = 'NAME() { ! mkdir NAME 2>/dev/null && command NAME "$@"; }\n'
-    busy = "".join(fails_once.replace("NAME", name) for name in ("squeue", "scontrol"))
-    (tmp_path / "a").write_text(text.replace("script=(", f"set -euo pipefail\n{busy}script=("))
-    (tmp_path / "b").write_text(text.replace("setup() {", "setup() { source missing/activate"))
-    strict = Job(cluster, tmp_path / "strict", tmp_path / "a", OWN_HANDLER)
-    broken = Job(cluster, tmp_path / "broken", tmp_path / "b", "")
-    strict.warn()
-    strict.ends_as("COMPLETED", 1)
-    assert "not requeued" not in strict.log
-    broken.ends_as("FAILED", 0)
-
-
-@pytest.mark.slow
-def test_a_launcher_that_hangs_after_an_error_is_killed(cluster: Cluster, tmp_path: Path) -> None:
-    """Open MPI 5's mpirun sometimes does, if ranks on several nodes fail at once."""
-    text = RELEASED_SCRIPT.read_text().replace("> 120", "> 1")
-    hangs = 'set -u; srun() { command srun "$@"; exec sleep 900; }\n'
-    (tmp_path / "a").write_text(text.replace("script=(", f"{hangs}script=("))
-    job = Job(cluster, tmp_path / "job", tmp_path / "a", "1 / 0")
-    job.ends_as("FAILED", 0)
-    assert "Killed" in job.log
 
 
 @pytest.mark.slow

@@ -185,14 +185,15 @@ def test_telling_accumulation_from_measurement_waits_only_for_a_save(
                 checkpoint.step()
             syncs.append(backward.syncs + report.syncs)
     assert not any(syncs[1:9]), syncs
-    assert {int(path.name[5:14]) for path in folder.glob("step-*")} == {saved}
+    assert {int(path.name[5:14]) for path in folder.glob("step-*")} == {saved, 12}
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 @pytest.mark.parametrize("value", [torch.nan, -torch.inf])
 def test_finding_the_step_that_diverged_never_waits(folder, device, counted, dtype, value):
     model = torch.nn.Linear(4, 4).to(device, dtype)
-    with Checkpointer(folder, every_steps=1000).track(model=model) as checkpoint:
+    with Checkpointer(folder, every_steps=1000, on_divergence="warn") as checkpoint:
+        checkpoint.track(model=model)
         with counted() as counts:
             for step in range(1, 6):
                 if step == 4 and hvd.rank() == hvd.size() - 1:

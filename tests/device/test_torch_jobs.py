@@ -91,6 +91,6 @@ def test_shares_follow_the_times_of_the_device(device, monkeypatch):
     sampler = ShardedSampler(10_000, hvd.rank(), hvd.size(), 16, balance="speed")
     for batch in islice(sampler.count(sampler.batches), speed.FIRST + 2):
         optimizer.zero_grad()
-        model(torch.ones(len(batch), 1, device=device)).mean().backward()
+        (model(torch.ones(len(batch), 1, device=device)).mean() * sampler.weight).backward()
         optimizer.step()
     assert len(batch) == pytest.approx(8, abs=2) if hvd.rank() == 0 else len(batch) > 16

@@ -1,4 +1,4 @@
-"""``hvd.DataLoader`` with a stream whose batches are already on the device, or pinned."""
+"""``hvd.DataLoader`` with a stream whose batches are already on the device."""
 
 import pytest
 import torch
@@ -23,13 +23,13 @@ class Rows(data.IterableDataset):
 @pytest.mark.ranks(2, device="sim")
 @pytest.mark.ranks(2, device=("mock", "gpu"), suite="slow")
 @pytest.mark.parametrize("refills", [False, True])
-def test_reading_ahead_is_invisible_and_adds_no_synchronization(refills, device, counted):
+def test_a_stream_on_the_device_adds_no_synchronization(refills, device, counted):
     hvd.init()
 
     def start(loader):
         table = torch.arange(12.0).view(6, 2).add(hvd.rank()).to(device)
         batches = iter(loader(Rows(table, refills), None))
-        next(batches)  # Ours hashes the first batches, to compare the ranks.
+        next(batches)  # Ours hashes the first batch, to compare the ranks.
         return table, batches
 
     def train(batches):
@@ -40,24 +40,7 @@ def test_reading_ahead_is_invisible_and_adds_no_synchronization(refills, device,
     table, batches = start(hvd.DataLoader)
     with counted() as counts:
         sums = train(batches)
-    # The loader hashes the fourth batch too, to recognize the stream after a resume.
-    assert (counts.syncs, counts.to_host) == (1, table[0].nbytes), counts
+    # It hashes the second and the fourth batch too, to recognize the stream after a resume.
+    assert (counts.syncs, counts.to_host) == (2, 2 * table[0].nbytes), counts
     assert sums.tolist() == expected.tolist()
     assert table.tolist() == expected_table.tolist()
-
-
-@pytest.mark.ranks(2, device=("mock", "gpu"))  # The simulator has no pinned memory of CUDA.
-@pytest.mark.parametrize("refills", [False, True])
-def test_only_a_copy_that_is_delivered_gets_pinned(refills, device, monkeypatch):
-    hvd.init()
-    torch.cuda.init()
-    table = torch.arange(12.0).view(6, 2).add(hvd.rank()).pin_memory()
-    buffer = torch.empty(2).pin_memory()
-    pin = torch.Tensor.pin_memory
-    pinned = []
-    monkeypatch.setattr(torch.Tensor, "pin_memory", lambda x: pinned.append(x) or pin(x))
-    stream = Rows(table, refills=False)
-    loader = hvd.DataLoader(stream, None, collate_fn=buffer.copy_ if refills else None)
-    seen = [(batch.is_pinned(), batch.tolist()) for batch in loader]
-    assert seen == [(True, row) for row in table.tolist()]
-    assert len(pinned) == (len(table) - 1 if refills else 0)

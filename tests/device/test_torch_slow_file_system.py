@@ -83,14 +83,14 @@ def test_steps_and_a_save_wait_for_no_file_operation(folder, device, option):
                 training.run(*range(2, STEPS + 1))
         reports.close(complete=False)
     assert hvd.allgather_object(files.waited_for) == [[], []]
-    assert Store(folder / "checkpoints").entries()[0].step == SAVED_STEP
+    assert [x.step for x in Store(folder / "checkpoints").entries()[:2]] == [STEPS, SAVED_STEP]
     assert [x["step"] for x in read_metrics(folder / "metrics.jsonl")] == [*range(1, STEPS + 1)]
     assert step_times.read(folder)
 
 
 def test_a_divergence_is_marked_without_waiting(folder, device):
     files = StalledFiles(folder)
-    with files.mounted(), Checkpointer(folder / "checkpoints") as checkpoint:
+    with files.mounted(), Checkpointer(folder / "checkpoints", on_divergence="warn") as checkpoint:
         training = Training(device, checkpoint)
         training.run(1)
         with files.stalled():

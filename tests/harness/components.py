@@ -40,9 +40,18 @@ MISSING = "missing component: "
 
 #: The optional packages that `make venv` installs, by the names under which they are imported.
 PACKAGES = (
-    *("accelerate", "cmake", "h5py", "imagecodecs", "jax", "keras", "lightning", "matplotlib"),
-    *("mkdocs", "mpi4py", "mypy", "netCDF4", "numba", "patch_ng", "peft", "PIL", "psutil"),
-    *("pyarrow", "safetensors", "sklearn", "tensorflow", "tf_keras", "tifffile", "tokenizers"),
+    *("accelerate", "cmake", "elftools", "h5py", "imagecodecs", "jax", "keras", "lightning"),
+    *("matplotlib", "mkdocs", "mpi4py", "mypy", "netCDF4", "numba", "patch_ng", "peft", "PIL"),
+    *(
+        "psutil",
+        "pyarrow",
+        "safetensors",
+        "sklearn",
+        "tensorflow",
+        "tf_keras",
+        "tifffile",
+        "tokenizers",
+    ),
     *("torch", "transformers", "yaml", "zarr", "zfec"),
 )
 #: The packages that core tests may use, but that a stack of tests/versions may lack.
@@ -124,7 +133,7 @@ def _gpu_horovod(framework: str, folder: Path) -> str:
 
 
 def _hosts() -> str:
-    from hpc_dl.testing.hosts import unavailable
+    from network_hosts import unavailable
 
     return unavailable()
 

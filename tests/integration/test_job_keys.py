@@ -10,11 +10,12 @@ from pathlib import Path
 
 import pytest
 import two_jobs
+from launcher_variables import LAUNCHER_VARIABLES
 from two_jobs import result
 from waiting import wait_until
 
 from hpc_dl.core.framework_variables import NETWORK_VARIABLES
-from hpc_dl.core.launcher_env import LAUNCHER_VARIABLES, SUPERVISOR_SECRET
+from hpc_dl.core.launcher_env import SUPERVISOR_SECRET
 from hpc_dl.launch.driver.mpirun import find_mpirun, start_environment
 from hpc_dl.launch.ports import free_port
 

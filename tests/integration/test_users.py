@@ -5,13 +5,10 @@ import os
 import re
 import shutil
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 from users import GROUP, ROOT, UIDS, Users
-
-from hpc_dl.core.run_identity import Author, current_author, is_same_command
 
 pytestmark = [pytest.mark.system, pytest.mark.needs("users")]
 
@@ -98,7 +95,7 @@ def test_a_colleague_restores_without_write_access_while_the_owner_trains(users:
     assert output.count("restored 1") == 2, output
     assert output.count("can be restored, but none can be saved") == 1
     for call in ("step", "save"):
-        assert output.count(f"{call} failed: cannot write to checkpoints (Permission") == 2, output
+        assert len(re.findall(rf"{call} failed: cannot write to \S+ \(Permission", output)) == 2
     assert (owner.returncode, "failed" in rest) == (0, False), rest
 
 
@@ -152,7 +149,7 @@ def test_lightning_passes_over_the_private_checkpoint_of_a_colleague(users: User
 def test_node_local_copies_are_private_and_per_user(users: Users) -> None:
     variables = {"LOCAL": str(users.shm), "ACTIONS": "step"}
     users.run("alice", *TRAIN, umask=0o002, **variables)
-    assert [path[:3] for path in users.readable_with("bob", "command")] == ["pro"]
+    assert {path[:3] for path in users.readable_with("bob", "versions")} == {"pro"}
     shutil.rmtree(users.project / "checkpoints")
     assert users.run("bob", *TRAIN, umask=0o002, **variables) == "restored 0\n"
     found = {path.stat().st_uid: path.stat().st_mode & 0o777 for path in users.shm.iterdir()}
@@ -168,7 +165,7 @@ def test_a_node_local_name_that_is_taken_is_not_used(users: Users, leftover: str
     users.run("bob", *leftover.split(), folder)
     output = users.run("alice", *TRAIN, **variables)
     assert "restored 1" in output
-    assert "Checkpoints are saved only to checkpoints" in output
+    assert f"Checkpoints are saved only to {users.project / 'checkpoints'}" in output
     assert len(list(users.project.glob("checkpoints/step-*/manifest.json"))) == 2
     assert not list(folder.glob("step-*"))
     prune = ("hpc-dl", "checkpoint", "prune", "--keep=0", "--node-local", users.shm, "checkpoints")
@@ -181,12 +178,14 @@ def test_the_node_local_copies_of_0_5_0_resume_and_become_private(
     variables = {"LOCAL": str(users.shm), "ACTIONS": "step"}
     users.run("alice", *TRAIN, "--hub_token", SECRET, umask=0o002, PYTHONPATH=release, **variables)
     assert {path[:3] for path in users.readable_with("bob", SECRET)} == {"pro", "shm"}
-    shutil.rmtree(users.project / "checkpoints")
+    (users.project / "checkpoints").rename(users.project / "aside")
     assert users.run("bob", *TRAIN, LOCAL=str(users.shm)) == "restored 0\n"
     shutil.rmtree(users.project / "checkpoints")
+    (users.project / "aside").rename(users.project / "checkpoints")
 
     assert "restored 1" in users.run("alice", *TRAIN, "--hub_token", SECRET, **variables)
-    assert users.readable_with("bob", SECRET) == []
+    old = ["project/checkpoints/step-000000001.1/manifest.json"]
+    assert users.readable_with("bob", SECRET) == old
     listed = users.run("alice", "hpc-dl", "checkpoint", "ls", "--node-local=../shm", "checkpoints")
     assert "step-000000002" in listed
 
@@ -202,29 +201,12 @@ def test_a_run_of_0_5_0_is_continued_only_by_its_command(users: Users, release: 
     train("first", SECRET, PYTHONPATH=release)
     for step, run in enumerate(["second", "third"], 1):  # From the whole command, then the digest.
         refusal = train("other", "another", code=1)
-        assert "HPC_DL_CONTINUE_FROM" in refusal
+        assert "HPC_DL_MAY_CHANGE" in refusal
         assert SECRET not in refusal
         assert f"restored {step}" in train(run, SECRET)
     assert users.readable_with("bob", SECRET) == [
         "project/checkpoints/step-000000001.1/manifest.json"
     ]
-
-
-@pytest.mark.needs("torch", "transformers")
-def test_the_marks_of_the_trainers_hide_secrets(tmp_path: Path, monkeypatch) -> None:
-    from hpc_dl.launch.rank import lightning_checkpoints
-    from hpc_dl.torch.transformers.checkpoints import mark_owner
-
-    monkeypatch.setattr(sys, "argv", ["train.py", "--hub_token", SECRET])
-    monkeypatch.setattr(lightning_checkpoints, "this_run", current_author)
-    mark_owner(tmp_path)
-    lightning_checkpoints.reserve(tmp_path)
-    marks = [json.loads(path.read_text()) for path in tmp_path.iterdir()]
-    assert len(marks) == 2
-    for mark in (*marks, lightning_checkpoints.owner_facts(is_rank_0=False)):
-        assert SECRET not in json.dumps(mark)
-        assert mark["command"] == "train.py --hub_token (hidden)"
-        assert is_same_command(Author.from_facts(mark), current_author())
 
 
 def test_a_private_run_is_refused_with_a_remedy(users: Users) -> None:

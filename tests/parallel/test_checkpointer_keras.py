@@ -138,7 +138,8 @@ def test_a_nan_batch_does_not_cost_the_finite_checkpoint(folder, shard):
     x = np.ones((8, 2), np.float32)
     if hvd.rank() == hvd.size() - 1:
         x[4] = np.nan
-    with Checkpointer(folder, keep=1, every_steps=2).track(model=net) as checkpoint:
+    with Checkpointer(folder, keep=1, every_steps=2, on_divergence="warn") as checkpoint:
+        checkpoint.track(model=net)
         callbacks = [hvd.callbacks.CheckpointCallback(checkpoint)]
         net.fit(x, x, batch_size=1, shuffle=False, verbose=0, callbacks=callbacks)
         assert checkpoint.divergence.earliest == 5

@@ -77,32 +77,6 @@ def test_a_module_that_each_rank_trains_alone(case, folder, device):
     assert found == (expected if case in ("unwrapped", "synchronous") else [])
 
 
-def test_a_second_trial_that_only_restores_the_first(folder):
-    def trial(directory, steps, saves=True, wanted=None):
-        torch.manual_seed(0)
-        model = torch.nn.Linear(4, 1)
-        optimizer = hvd.DistributedOptimizer(torch.optim.SGD(model.parameters(), 0.1))
-        with Checkpointer(folder / directory).track(model=model, optimizer=optimizer) as checkpoint:
-            for _ in range(checkpoint.restore(wanted) or 0, steps):
-                step(model, optimizer)
-                checkpoint.step()
-            if saves:
-                checkpoint.save()
-                checkpoint.restore()
-                checkpoint.save()
-
-    trial("a", 2)
-    trial("b", 2)
-    trial("a", 2, saves=False)  # an evaluation
-    trial("a", 2, wanted=2)  # a return to a chosen step, as with a job's --resume 2
-    trial("a", 3)  # a continuation
-    assert not warned("stage")
-    trial("a", 3)
-    trial("a", 3)
-    (text,) = warned("stage")
-    assert f"{folder / 'a'}, so this one has restored that result and trained nothing" in text
-
-
 def test_an_unseeded_split_is_named():
     torch.manual_seed(hvd.rank())
     data, _ = torch.utils.data.random_split(torch.arange(40), [32, 8])

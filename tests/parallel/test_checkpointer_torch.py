@@ -72,7 +72,7 @@ def test_goes_on_as_if_it_had_not_ended(folder, async_save, device):
     assert straight.run(folder / "straight", STEPS, async_save=async_save) == 0
     assert Training(compression, device).run(folder / "ended", 5, async_save=async_save) == 0
     resumed = Training(compression, device)
-    assert resumed.run(folder / "ended", STEPS, async_save=async_save) == 4
+    assert resumed.run(folder / "ended", STEPS, async_save=async_save) == 5
     assert_same_training(resumed.weights(), straight.weights())
 
 
@@ -143,7 +143,8 @@ def gloo(folder):
 @pytest.mark.parametrize("how", ["fsdp", "columns"])
 def test_nan_in_one_shard_takes_all_ranks_back(folder, how):
     net, _ = make_sharded(how)
-    with Checkpointer(folder / "run", keep=1, every_steps=1).track(model=net) as checkpoint:
+    with Checkpointer(folder / "run", keep=1, every_steps=1, on_divergence="warn") as checkpoint:
+        checkpoint.track(model=net)
         for step in range(1, 5):
             if step == 3 and hvd.rank() == hvd.size() - 1:
                 net[0].weight.detach().to_local()[0, 0] = torch.nan

@@ -8,7 +8,6 @@ from contextlib import contextmanager, nullcontext
 import pytest
 import torch
 import torch.distributed as dist
-from torch.optim import lr_scheduler
 
 import hpc_dl.torch as hvd
 from hpc_dl.checkpoint import Checkpointer
@@ -43,7 +42,7 @@ def build(options):
 
 def accumulate(folder, options, last=12, after=lambda *_: None, every_steps=2):
     model, optimizer = build(options)
-    loader = hvd.DataLoader(torch.randn(12 * hvd.size(), 4), 2, shuffle=True)
+    loader = hvd.DataLoader(torch.randn(12 * hvd.size(), 4), 2, shuffle=True, seed=0)
     with Checkpointer(folder, every_steps=every_steps, keep=None, async_save=False) as checkpoint:
         step = checkpoint.track(model=model, optimizer=optimizer, loader=loader).restore() or 0
         for _ in loader.epochs(2):
@@ -157,7 +156,7 @@ def test_a_save_waits_for_the_passes_of_ddp_without_sync(folder, as_views):
 @pytest.mark.parametrize(("argument", "last", "saved"), [(None, 12, 6), (None, 5, 5), (4, 12, 4)])
 def test_an_explicit_save_waits_or_warns(folder, argument, last, saved):
     accumulate(folder, DECLARED, last, lambda c, step: step == 4 and c.save(argument), 100)
-    assert saved_steps(folder) == [saved]
+    assert saved_steps(folder) == sorted({saved, last})
     assert ("accumulated" in warnings()) == (saved != 6)
 
 
@@ -271,31 +270,6 @@ def test_a_loop_that_only_saves_resumes_from_its_newest_save(folder):
                 seen.append((epoch, len(list(loader))))
                 checkpoint.save()
     assert seen == [(epoch, len(loader)) for epoch in range(4)]
-
-
-SCHEDULES = {
-    "T_max": lr_scheduler.CosineAnnealingLR,
-    "total_steps": lambda x, n: lr_scheduler.OneCycleLR(x, 0.1, total_steps=n),
-    "milestones": lambda x, n: lr_scheduler.MultiStepLR(x, [n]),
-    "_schedulers.1.T_max": lambda x, n: lr_scheduler.SequentialLR(
-        x, [lr_scheduler.LinearLR(x), lr_scheduler.CosineAnnealingLR(x, n)], [2]
-    ),
-}
-
-
-@pytest.mark.parametrize("option", SCHEDULES)
-@pytest.mark.filterwarnings("ignore:The epoch parameter")  # from SequentialLR of torch 2.5
-def test_an_edited_schedule_gets_a_warning(folder, option):
-    for length in (10, 10, 20):
-        model, optimizer = build(None)
-        scheduler = SCHEDULES[option](optimizer, length)
-        with Checkpointer(folder) as checkpoint:
-            checkpoint.track(model=model, optimizer=optimizer, scheduler=scheduler).restore()
-            optimizer.step()
-            scheduler.step()
-            checkpoint.step()
-            checkpoint.save()
-        assert option in warnings() if length == 20 else not warnings()
 
 
 def test_the_advice_for_an_added_group_resumes_exactly(folder):

@@ -9,6 +9,7 @@ from contextlib import suppress
 import numpy as np
 import pytest
 import torch
+from support.loader_seeds import start_anew
 from torch.utils import data
 
 import hpc_dl.torch as hvd
@@ -155,22 +156,16 @@ def test_a_stream_has_torchs_order_and_resumes_at_any_batch(kind, workers):
     ours = hvd.DataLoader(kind(), 3, remainder="uneven", **workers)
     theirs = data.DataLoader(kind(), 3, **workers)
     assert lists(x[:, 0] for x in ours) == lists(x[:, 0] for x in theirs)
-    check_resumes(lambda: hvd.DataLoader(kind(), 3, **workers))
+    check_resumes(lambda: hvd.DataLoader(kind(), 3, remainder="drop", **workers))
     assert "IterableDataset" not in warnings()
 
 
-def test_a_stream_warns_of_duplicates_and_of_a_lost_position():
-    class Unsharded(data.IterableDataset):
-        def __iter__(self):
-            return iter(range(8))
-
-    loader = hvd.DataLoader(Unsharded(), 2)
+def test_a_stream_warns_of_a_lost_position():
+    loader = hvd.DataLoader(Stream(), 2)
     states = [loader.state_dict() for _ in loader]
-    assert ("several ranks" in warnings()) == (hvd.size() > 1)
-    loader = hvd.DataLoader(Unsharded(), 2, rank=0, size=1, **FORK)
+    loader = hvd.DataLoader(Stream(), 2, rank=0, size=1, **FORK)
     loader.load_state_dict(states[1])
-    assert len(lists(loader)) == 8
-    assert "several workers" in warnings()
+    assert len(list(loader)) == len(list(data.DataLoader(Stream(), 2, **FORK)))
     assert "starts again" in warnings()
 
 
@@ -178,8 +173,8 @@ def test_noise_is_fresh_independent_of_the_workers_and_apart_from_the_models():
     def collate(samples):
         return torch.stack(samples) + torch.rand(())
 
-    def read(**options):
-        loader = hvd.DataLoader(Noisy(), 4, collate_fn=collate, **options)
+    def read(seed=0, **options):
+        loader = hvd.DataLoader(Noisy(), 4, collate_fn=collate, seed=seed, **options)
         return lists(loader) + lists(loader)
 
     def states():
@@ -191,8 +186,7 @@ def test_noise_is_fresh_independent_of_the_workers_and_apart_from_the_models():
     assert set(multiprocessing.active_children()) <= children
     assert states() == before
     own = read()
-    torch.manual_seed(5)
-    noise = np.array(hvd.allgather_object([batch[0][1:] for batch in own + read()]))
+    noise = np.array(hvd.allgather_object([batch[0][1:] for batch in own + read(None)]))
     assert len(np.unique(noise)) > 0.99 * noise.size
 
 
@@ -223,7 +217,7 @@ def test_an_untracked_loader_follows_the_ranks_of_an_elastic_job(monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr("hpc_dl.world.rank", lambda: 4)
         patch.setattr("hpc_dl.world.size", lambda: 5)
-        assert lists(loader) == [[4, 9, 14, 19]]
+        assert lists(loader) == [[19, 20, 21, 22]]
 
 
 def test_drop_last_gives_full_batches_on_another_world_size():
@@ -234,7 +228,7 @@ def test_drop_last_gives_full_batches_on_another_world_size():
     states = [loader.state_dict() for _ in loader]
     loader = make(2, 3)
     loader.load_state_dict(states[0])
-    assert lists(loader) == [[6, 9], [12, 15], [18, 21]]
+    assert lists(loader) == [[8, 9], [14, 15], [20, 21]]
 
 
 def test_bad_input_is_refused():
@@ -250,6 +244,7 @@ def test_bad_input_is_refused():
         ("drop_last", Noisy(), {"batch_size": 30, "drop_last": True}),
         ("batch_size", Noisy(), {"batch_size": 2, "sampler": own_sampler()}),
         ("remainder", Noisy(), {"remainder": "all"}),
+        ("needs weights=", Noisy(), {"replacement": True}),
         ("size=", Noisy(), {"rank": 0}),
         ("draws", Stream(), {"draws": 3}),
     ]
@@ -268,7 +263,7 @@ def test_mistakes_in_a_loop_are_named():
     loader = hvd.DataLoader(Noisy(), 3, shuffle=True)
     for _ in range(10):
         next(iter(loader))
-    assert "same one" in warnings()
+    assert "only looks" in warnings()
     stale = iter(loader)
     next(stale)
     assert [list(loader.epochs(n)) for n in (2, 3)] == [[0, 1], [2]]
@@ -310,7 +305,7 @@ def train(folder, kind, seed=None, kill=None, loop="epochs", **saving):
         elif use is not None:
             list(itertools.islice(loader, {"look": 1, "keep": 1, "some": 2, "all": None}[use]))
 
-    torch.manual_seed(hvd.rank())
+    start_anew(hvd.rank())
     loader = hvd.DataLoader(kind(), 3, shuffle=kind is Noisy)
     validation = hvd.DataLoader(Noisy(), 2, shuffle=True)
     log = []
@@ -320,6 +315,8 @@ def train(folder, kind, seed=None, kill=None, loop="epochs", **saving):
         disturb()
         for _ in loader.epochs(3) if loop == "epochs" else itertools.count():
             disturb()
+            if loop != "epochs":
+                loader.sampler.set_epoch(loader.sampler.epoch)
             for i, x in enumerate(loader):
                 log.append((x + torch.rand(())).tolist())
                 disturb(may_keep=i > 0)  # Before a step, the newer iterator takes over.
@@ -343,7 +340,6 @@ def test_other_passes_change_neither_training_nor_a_resume(folder, kind, seeds):
         step = 1 + seed % 7
         train(folder / str(seed), kind, seed, kill=step + 1, every_steps=step)
         assert train(folder / str(seed), kind, seed) == whole, seed
-    assert "second loop" not in warnings()
 
 
 @pytest.mark.parametrize("step", [2, 4, 5])
@@ -357,7 +353,7 @@ def test_an_endless_iterator_resumes_from_every_step(folder, kind):
     """A step draws before it reads, a second stage takes over, and evaluations come in between."""
 
     def run(name, kill=None):
-        torch.manual_seed(hvd.rank())
+        start_anew(hvd.rank())
         loader = hvd.DataLoader(kind(), 3, shuffle=kind is Noisy)
         log = []
         batches = loader.endless()
@@ -375,8 +371,9 @@ def test_an_endless_iterator_resumes_from_every_step(folder, kind):
         return log
 
     whole = run("whole")
-    loader = hvd.DataLoader(kind(), 3, shuffle=kind is Noisy, seed=0)
-    expected = [x[:, 0] for _ in range(4) for x in loader][:10]
+    start_anew(hvd.rank())
+    loader = hvd.DataLoader(kind(), 3, shuffle=kind is Noisy)
+    expected = [x[:, 0] for _ in range(4) for x in loader if hvd.barrier() is None][:10]
     assert [np.floor(np.array(x)[:, 0]).tolist() for x, _ in whole] == lists(expected)
     for step in range(1, 10):
         run(str(step), kill=step)
@@ -415,7 +412,7 @@ def test_a_rollback_skips_only_the_offending_batch(folder, kind):
     model = torch.nn.Linear(4, 1)
     hvd.broadcast_parameters(model.state_dict())
     optimizer = hvd.DistributedOptimizer(torch.optim.SGD(model.parameters(), 1e-6))
-    loader = hvd.DataLoader(kind(), 2)
+    loader = hvd.DataLoader(kind(), 2, remainder="drop")
     expected = lists(loader) + lists(loader)
     corrupt = expected.pop(2)
     log = []

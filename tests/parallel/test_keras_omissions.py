@@ -9,7 +9,7 @@ from keras import layers
 from keras_training import BACKEND, furthest
 
 import hpc_dl.keras as hvd
-from hpc_dl.checkpoint import Checkpointer
+from hpc_dl.checkpoint import Checkpointer, CheckpointError
 from hpc_dl.core import omissions
 from hpc_dl.keras.callbacks.resume import completed_fits
 
@@ -199,23 +199,22 @@ def folder(tmp_path):
 
 
 @without_jax
-def test_an_edited_learning_rate_is_named_unless_the_script_sets_it_again(folder):
-    def train(rate, sets_rate=False):
+def test_an_edited_learning_rate_is_refused_or_takes_effect(folder):
+    def train(rate, **options):
         net, _, _ = classifier()
         net.optimizer.learning_rate = rate
-        with Checkpointer(folder).track(model=net) as checkpoint:
-            step = (checkpoint.restore() or 0) + 1
-            if sets_rate:
-                net.optimizer.learning_rate = rate
-            checkpoint.step(step)
-            net.optimizer.learning_rate = 0.001  # As ReduceLROnPlateau would.
-            checkpoint.save(step)
-        return warned()
+        with Checkpointer(folder, **options).track(model=net) as checkpoint:
+            checkpoint.restore()
+            used = float(net.optimizer.learning_rate.numpy())
+            checkpoint.step()
+            net.optimizer.learning_rate = used / 2  # As ReduceLROnPlateau would.
+            checkpoint.save()
+        return used
 
-    assert not train(0.1)
-    assert not train(0.1)
-    assert "from 0.1 to 0.2" in train(0.2)
-    assert not train(0.3, sets_rate=True)
+    assert [train(1.0), train(1.0)] == [1.0, 0.5]
+    with pytest.raises(CheckpointError, match=r"learning_rate from 1\.0 to 4\.0.*CHANGE=fit"):
+        train(4.0)
+    assert [train(4.0, may_change=["fit"]), train(4.0)] == [1.0, 0.5]
 
 
 def resume(folder, rate=0.0, freezes=lambda epoch: False, stop=None):
@@ -242,8 +241,11 @@ def resume(folder, rate=0.0, freezes=lambda epoch: False, stop=None):
 
 
 @pytest.mark.slow
-def test_a_resumed_fit_names_an_edited_learning_rate_once(folder):
+def test_one_name_accepts_the_edited_learning_rate_of_a_fit(folder, monkeypatch):
     assert not resume(folder, 0.25, stop=0)
+    with pytest.raises(CheckpointError, match="MAY_CHANGE=fit"):
+        resume(folder, 0.5)
+    monkeypatch.setenv("HPC_DL_MAY_CHANGE", "fit")
     (message,) = resume(folder, 0.5).splitlines()
     assert "0.25" in message
 

@@ -11,7 +11,7 @@ from torch.optim import SGD, AdamW
 from torch.optim.lr_scheduler import LambdaLR
 
 import hpc_dl.torch as hvd
-from hpc_dl.checkpoint import Checkpointer
+from hpc_dl.checkpoint import Checkpointer, CheckpointError
 from hpc_dl.core import omissions
 from hpc_dl.data import ShardedSampler
 from hpc_dl.health.instrumentation import watch_steps
@@ -78,8 +78,13 @@ def expect(caplog):
 @pytest.mark.parametrize("omit", ["", "optimizer", "scheduler", "sampler"])
 def test_an_untracked_object_is_named(script, expect, omit, options):
     watch_steps()  # as under the launcher
-    script(schedule=True, **options).run(3, omit)
-    expect(omit and f"track({omit}={omit})")
+    run = script(schedule=True, **options)
+    if omit == "optimizer":
+        with pytest.raises(CheckpointError, match=r"track\(optimizer=optimizer\)"):
+            run.run(3, omit)
+    else:
+        run.run(3, omit)
+        expect(omit and f"track({omit}={omit})")
 
 
 @pytest.mark.parametrize("name", ["optimizer", "scheduler", "sampler"])
@@ -117,7 +122,7 @@ def test_objects_without_state_to_lose_need_no_tracking(script, expect):
 
 @pytest.mark.parametrize(
     ("epoch", "step", "words"),
-    [(1, 6, ""), (0, 6, "set_epoch(0) discards"), (1, 0, "continues with step 1")],
+    [(1, 6, ""), (0, 6, "set_epoch(0) discards")],
 )
 def test_a_discarded_position_is_named(script, expect, epoch, step, words):
     script().run(6)
@@ -136,27 +141,21 @@ def test_a_loop_that_ignores_the_epoch_gets_a_note(script, expect, caplog, reads
     expect("")
 
 
-@pytest.mark.parametrize(("steps", "words"), [(2, ""), (4, ""), (5, "last save was of step 4")])
-def test_unsaved_steps_are_named(script, expect, steps, words):
-    script().run(2)
-    script().run(steps, saves=False)
-    expect(words)
-
-
+@pytest.mark.parametrize("options", [{}, {"shard": "optimizer"}], ids=str)
 @pytest.mark.parametrize("schedule", [False, True])
-@pytest.mark.parametrize(
-    ("edit", "words"),
-    [({}, ""), ({"lr": 0.1}, "lr from 0.01 to 0.1"), ({"kind": SGD}, "from AdamW to SGD")],
-)
-def test_an_overridden_edit_is_named(script, expect, schedule, edit, words):
-    script(schedule=schedule).run(2)
-    script(schedule=schedule, **edit).run(3)
-    expect(words)
+def test_an_edited_rate_is_refused_or_takes_effect(script, monkeypatch, schedule, options):
+    script(schedule=schedule, **options).run(2)
+    with pytest.raises(CheckpointError, match=r"lr from 0\.01 to 0\.1"):
+        script(schedule=schedule, lr=0.1, **options).run(3)
+    monkeypatch.setenv("HPC_DL_MAY_CHANGE", "optimizer.lr")
+    run = script(schedule=schedule, lr=0.1, **options)
+    run.run(3)
+    assert run.optimizer.param_groups[0]["lr"] == pytest.approx(0.02 if schedule else 0.1)
 
 
 def test_a_script_may_set_its_own_rates(script, expect):
-    for steps, (lr, assigned) in enumerate([(0.01, 0.002), (0.01, 0.002), (0.1, 0.02)], 1):
-        run = script(lr=lr)
+    for steps, assigned in enumerate([0.002, 0.002, 0.02], 1):
+        run = script()
         group = run.optimizer.param_groups[0]
         run.run(steps, start=lambda step, group=group, lr=assigned: group.update(lr=lr) or step)
     expect("")

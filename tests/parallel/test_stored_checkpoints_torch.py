@@ -2,13 +2,15 @@
 
 import json
 import shutil
+import sys
 from pathlib import Path
 
+import numpy as np
 import pytest
-from stored_training import SAVED_STEP, VALUES, Training
+from stored_training import BATCH, SAVED_STEP, VALUES, Training
 
 import hpc_dl.torch as hvd
-from hpc_dl.checkpoint import Checkpointer
+from hpc_dl.checkpoint import Checkpointer, Store
 
 pytestmark = [
     pytest.mark.ranks(2),
@@ -19,9 +21,11 @@ pytestmark = [
 STORED = Path(__file__).parents[1] / "golden" / "stored"
 
 
-def test_the_stored_checkpoints_resume(tmp_path):
+def test_the_stored_checkpoints_resume(tmp_path, monkeypatch):
     # As cases of a parametrized test, some releases would not run on the two ranks that saved them.
     for release in ("92707bf", "91a63e8", "9791634", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0"):
+        (entry,) = Store(STORED / release / "checkpoints").entries()
+        monkeypatch.setattr(sys, "argv", entry.manifest.facts["command"].split())
         resume(release, tmp_path / release)
 
 
@@ -41,8 +45,12 @@ def resume(release, tmp_path):
     assert values == VALUES.get(release, {})
 
     if hvd.size() == len(expected["samples"]):
-        samples = [i for batch in training.finish_epoch() for i in batch]
-        assert samples == expected["samples"][hvd.rank()]
+        # Each step has the same global batch, but the releases have divided it differently.
+        steps = np.reshape(expected["samples"], (hvd.size(), -1, BATCH)).swapaxes(0, 1)
+        batches = training.sampler.count(training.sampler.batches)
+        for batch, stored in zip(batches, steps, strict=True):
+            assert sorted(np.ravel(hvd.allgather_object(batch))) == sorted(stored.ravel())
+            training.step(stored[hvd.rank()].tolist())
         assert training.parameters() == pytest.approx(expected["final"], abs=1e-7)
         assert training.buffers() == pytest.approx(expected["buffers"][hvd.rank()], abs=1e-7)
     else:

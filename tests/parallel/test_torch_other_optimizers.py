@@ -238,6 +238,9 @@ def test_a_checkpointer_names_an_optimizer_that_it_lacks(tracked, warns, tmp_pat
         optimizers["later"] = run.optimizer(sgd)
     with Checkpointer(hvd.broadcast_object(str(tmp_path))) as checkpoint:
         checkpoint.track(model=run.net, **{name: optimizers[name] for name in tracked.split()})
+        if tracked:
+            checkpoint.restore()
+        optimizers["second"].state[run.net[2].weight] = {"step": torch.ones(())}
         checkpoint.save(1)
         checkpoint.save(2)
     assert caplog.text.count("Adam that trains 'model/2.weight'") == (warns and hvd.rank() == 0)

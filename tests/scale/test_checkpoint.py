@@ -29,6 +29,7 @@ from hpc_dl.checkpoint.store import MANIFEST, Store
 from hpc_dl.comm import Op, run_threads
 from hpc_dl.errors import CheckpointError
 from hpc_dl.observe.divergence import Divergence
+from hpc_dl.observe.identity import EXPERIMENT
 from hpc_dl.reduce import reshard
 from hpc_dl.world import Group
 from scale.harness import PER_NODE, SIZES, MirrorCommunicator, measured, threaded_world
@@ -313,7 +314,8 @@ def test_only_node_leaders_receive_a_node_local_manifest(tmp_path):
         assert len(found.rank_states) == 24
 
     assert np.flatnonzero(on_ranks(24, main)).tolist() == [8, 16]
-    shutil.rmtree(tmp_path / "shared")
+    shutil.rmtree(next((tmp_path / "shared").glob("step-*")))
+    (tmp_path / "shared" / EXPERIMENT).write_text('{"sources": {}}')
     on_ranks(2, resized)
 
 

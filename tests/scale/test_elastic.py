@@ -11,6 +11,7 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
+from thread_members import MemberOnNode, run_members
 from waiting import wait_until
 
 from hpc_dl.comm import Op
@@ -27,7 +28,6 @@ from hpc_dl.core.connection import LENGTH, Channel
 from hpc_dl.errors import MismatchError, UnsupportedError
 from hpc_dl.strategies.server.worker import start_service
 from hpc_dl.testing.conformance import CommunicatorConformance
-from hpc_dl.testing.members import MemberOnNode, run_members
 from scale.harness import PER_NODE, SIZES, MirrorCommunicator, measured
 from scale.phases_elastic import simulated_job
 

@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 import torch.distributed as dist
 from click.testing import CliRunner
+from thread_members import MemberKilled, run_elastic_members
 from waiting import wait_until
 
 from hpc_dl.comm import small_collectives
@@ -17,7 +18,6 @@ from hpc_dl.comm.torch.communicator import JobRanks
 from hpc_dl.comm.torch.store import JobIdentity, listen
 from hpc_dl.errors import LaunchError
 from hpc_dl.launch import members
-from hpc_dl.testing.members import MemberKilled, run_elastic_members
 from scale.harness import ranks_on_nodes
 
 pytestmark = pytest.mark.system

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 import torch
+from network_hosts import Hosts
 
 from hpc_dl.comm.torch.tree import Tree
 from hpc_dl.launch.driver.request import Request, launch
-from hpc_dl.testing.hosts import Hosts
 from scale import phases_start, real_rank
 from scale.harness import node_of
 

@@ -11,7 +11,7 @@ from hpc_dl.comm.small_collectives import max_over_ranks
 from hpc_dl.compress import make
 from hpc_dl.sync.bucket_compression import BucketCompression
 from hpc_dl.sync.exchange.two_phase import BATCHED_RANKS
-from hpc_dl.sync.zero.partition import RowShard, lay_out, ranges_of
+from hpc_dl.sync.zero.partition import RowShard, lay_out, ranges_by_rank
 from hpc_dl.testing import run_threads
 from hpc_dl.torch.parameters import from_rank_0
 from scale.harness import SIZES, MirrorCommunicator, measured
@@ -41,7 +41,7 @@ def test_shards_are_laid_out_in_linear_time(size):
         layout = lay_out(dict.fromkeys(rows, (1024 * size, size)), rows, size)
     assert used.lines < 20 * size
     for rank in (0, size - 1):
-        assert layout.ranges[rank] == ranges_of(layout.places, rows, rank)
+        assert layout.ranges[rank] == ranges_by_rank(layout.places, rows, rank + 1)[rank]
 
 
 def _agree_on_order(comm):

@@ -160,6 +160,8 @@ class Script:
     def open_checkpoints(self, folder: Path, rolls_back: bool) -> int:
         """Track the current stage, resume it, and return the number of its checkpoint."""
         if self.checkpoint is not None:
+            # The next stage has begun, so the state no longer belongs to the last step of this one.
+            self.checkpoint.holds_saves = True
             self.checkpoint.close()
         self.checkpoint = Checkpointer(
             folder,
@@ -203,6 +205,7 @@ class Script:
 
     def end(self) -> None:
         """Reach the end of a script that has not called ``finish``."""
+        self.checkpoint.holds_saves = True  # The model knows only the saves that it asks for.
         self.checkpoint.close()
         self.checkpoint = None
         hvd.shutdown()

@@ -7,13 +7,14 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, NoReturn
 
+from thread_members import MemberKilled, MemberOnNode
+
 from hpc_dl.comm import Choice
 from hpc_dl.comm.elastic.communicator import ElasticCommunicator
 from hpc_dl.comm.protocol import MembershipView
 from hpc_dl.comm.tcp.communicator import TcpCommunicator
 from hpc_dl.comm.tcp.member import Member
 from hpc_dl.comm.tcp.roster import Roster
-from hpc_dl.testing.members import MemberKilled, MemberOnNode
 from hpc_dl.world import state
 
 #: Seconds for a rank, far above what it takes on a busy machine.

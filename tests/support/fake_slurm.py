@@ -6,6 +6,7 @@ import sys
 from pathlib import Path
 from typing import NamedTuple
 
+from hpc_dl.launch.slurm import record
 from hpc_dl.launch.slurm.render import JobSpec, render
 from hpc_dl.launch.slurm.settings import merge
 
@@ -111,8 +112,8 @@ class Job:
             timeout=120,
             check=False,
         )
-        history = self.run / "slurm" / "history"
-        reason = history.read_text().splitlines()[-1].split(" ", 3)[3] if history.exists() else ""
+        events = record.history(self.run)
+        reason = events[-1].words if events else ""
         calls = (self.bin / "calls").read_text()
         return Outcome(done.returncode, reason or done.stdout + done.stderr, calls)
 

@@ -100,6 +100,8 @@ def main(plan: str) -> None:
             print(f"{MARK}{name}", file=stream, flush=True)
         if torch := sys.modules.get("torch"):  # The script before may have left a common seed.
             torch.default_generator.manual_seed(1000 + int(os.environ.get("RANK", 0)))
+        if identity := sys.modules.get("hpc_dl.observe.identity"):  # A new process has no models.
+            identity.trained_models.clear()
         os.chdir(folder)
         sys.argv = words
         sys.path.insert(0, folder)

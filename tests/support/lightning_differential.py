@@ -10,6 +10,7 @@ lightning_differential.py resize                  on two ranks, and then on one
 
 import dataclasses
 import logging
+import os
 import shutil
 import sys
 import tempfile
@@ -164,7 +165,7 @@ def check_nan_costs_no_run():
     fit(Case(), expected, "hpc_dl")
     with scratch() as (folder, messages):
         save = CheckpointCallback(folder, keep=1, **EVERY_STEP)
-        with suppress(TrainingDivergedError):
+        with pytest.raises(TrainingDivergedError):
             fit(Case(module=Diverging), {}, "hpc_dl", [save])
         assert any("head.1.bias" in message for message in hvd.broadcast_object(messages))
         fit(Case(), found, "hpc_dl", [save])
@@ -344,6 +345,8 @@ def main(arguments):
 if __name__ == "__main__":
     # Lightning searches all installed packages for callbacks, which takes most of a tiny run.
     no_plugins = mock.patch.object(callback_connector, "_load_external_callbacks", return_value=[])
-    with warnings.catch_warnings(), no_plugins:
+    # Each start builds a new model, as a new process would.
+    new_models = mock.patch.dict(os.environ, HPC_DL_MAY_CHANGE="model")
+    with warnings.catch_warnings(), no_plugins, new_models:
         warnings.simplefilter("ignore")
         main(sys.argv[1:])

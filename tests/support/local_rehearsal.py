@@ -11,7 +11,7 @@ from click.testing import CliRunner
 
 from hpc_dl.checkpoint.script_checks import stages
 from hpc_dl.cli import rehearse as cli
-from hpc_dl.core import omissions
+from hpc_dl.core import omissions, samplers
 from hpc_dl.errors import HpcDlError, Interrupted
 from hpc_dl.health.instrumentation import observed
 from hpc_dl.launch.driver.job_result import JobResult
@@ -20,8 +20,9 @@ from hpc_dl.world import shutdown
 
 def _start_here(request, *_):
     omissions.reported.clear()
+    samplers.note_step(0)
+    samplers._created.clear()
     stages.completed.clear()
-    stages.saved.clear()
     if resume := sys.modules.get("hpc_dl.keras.callbacks.resume"):
         resume.completed_fits.clear()
     if keras := sys.modules.get("keras"):  # It numbers the layers of the whole process.
@@ -39,7 +40,7 @@ def _start_here(request, *_):
         except Interrupted:
             return JobResult(75)
         except HpcDlError as error:
-            return JobResult(1, str(error), error="Traceback")
+            return JobResult(1, f"{type(error).__name__}: {error}", error="Traceback")
         finally:
             shutdown()
     return JobResult(0)

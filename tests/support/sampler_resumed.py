@@ -1,7 +1,6 @@
 """A training that stops on two ranks and resumes on three, to test every kind of loader."""
 
 from collections.abc import Callable
-from itertools import zip_longest
 
 from hpc_dl.data import ShardedSampler, permutation
 
@@ -32,10 +31,4 @@ def check_resumed(train: Callable[[ShardedSampler, int | None], Batches]) -> Non
 
 def _in_order(ranks: list[Batches]) -> list[int]:
     """Restore the global order of each step."""
-    return [
-        sample
-        for hands in zip(*ranks, strict=True)
-        for dealt in zip_longest(*hands)
-        for sample in dealt
-        if sample is not None
-    ]
+    return [sample for step in zip(*ranks, strict=True) for batch in step for sample in batch]

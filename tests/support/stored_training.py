@@ -47,15 +47,19 @@ class Training:
             name: getattr(self, name) for name in ("model", "optimizer", "schedule", "sampler")
         }
 
+    def step(self, samples):
+        """Train on a batch of indices."""
+        x = torch.tensor([[i, i % 3, i % 5] for i in samples], dtype=torch.float64) / 10
+        y = torch.rand(len(x), 1) + random.random() + np.random.rand()
+        self.optimizer.zero_grad()
+        (self.model(x) - y).square().mean().backward()
+        self.optimizer.step()
+        self.schedule.step()
+
     def finish_epoch(self):
         """Yield the samples of each step, after training on them."""
         for samples in self.sampler.count(self.sampler.batches):
-            x = torch.tensor([[i, i % 3, i % 5] for i in samples], dtype=torch.float64) / 10
-            y = torch.rand(len(x), 1) + random.random() + np.random.rand()
-            self.optimizer.zero_grad()
-            (self.model(x) - y).square().mean().backward()
-            self.optimizer.step()
-            self.schedule.step()
+            self.step(samples)
             yield [int(i) for i in samples]
 
     def parameters(self):

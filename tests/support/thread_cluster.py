@@ -1,5 +1,6 @@
 """A cluster for tests: ranks are threads, and each node's disk is a folder."""
 
+import shutil
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -45,6 +46,11 @@ class Cluster:
 
     def disk(self, node: int) -> Path:
         return self.root / f"node{node}"
+
+    def lose_shared_checkpoints(self) -> None:
+        """Leave only the node-local copies, as if the job had been killed while copying them."""
+        for folder in self.shared.glob("step-*"):
+            shutil.rmtree(folder)
 
     def run(self, nodes: Sequence[int], steps: int, per_node: int = 1) -> list[tuple[int, Any]]:
         """Train on nodes to a number of steps; return where each rank began, and its weights."""

@@ -100,7 +100,7 @@ def references(source: str) -> set[str]:
                 found.add(f"{text(module)}:{text(kind)}")
             case ast.Call(func=ast.Name(id="lazy_exports"), args=[_, table]):
                 for module, names in ast.literal_eval(table).items():
-                    found.update(f"{module}:{entry.rpartition('=')[2]}" for entry in names)
+                    found.update(f"{module}:{name}" for name in names)
             case ast.Constant(value=str()) if node not in labels:  # A call precedes its arguments.
                 found.add(node.value)
             case ast.FunctionDef():
@@ -138,7 +138,7 @@ def test_every_reference_in_the_package_exists() -> None:
         'command = ["-m", "hpc_dl.core.{}"]',
         'observer = "hpc_dl.core.lazy:{}"',
         'is_instance(x, "hpc_dl.core.lazy", "{}")',
-        'lazy_exports(__name__, {{"hpc_dl.core.lazy": ["alias={}"]}})',
+        'lazy_exports(__name__, {{"hpc_dl.core.lazy": ["{}"]}})',
         'importlib.import_module("hpc_dl.core.lazy").{}()',
         "sys.modules[MODULE].{}()",
         'getattr(sys.modules.get("hpc_dl.core.lazy"), "{}", None)',

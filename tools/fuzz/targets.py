@@ -19,7 +19,7 @@ import click
 import numpy as np
 import xxhash
 
-from hpc_dl.checkpoint.format.manifest import SCHEMA, FileRecord, Manifest, _checksum
+from hpc_dl.checkpoint.format.manifest import FileRecord, Manifest, _checksum
 from hpc_dl.checkpoint.format.reader import CheckpointFiles, full_boxes
 from hpc_dl.checkpoint.format.shards import OWN, encode_shard, shard_name
 from hpc_dl.checkpoint.format.tree import flatten
@@ -122,7 +122,7 @@ def checkpoint_seeds() -> Iterator[bytes]:
         (entry,) = Store(GOLDEN / name).entries()
         shards = [(entry.folder / record.name).read_bytes() for record in entry.manifest.files]
         yield checkpoint_input(entry.manifest, shards)
-        newest = replace(entry.manifest, schema=SCHEMA, offsets=(0,) * len(shards))
+        newest = replace(entry.manifest, offsets=(0,) * len(shards))
         yield checkpoint_input(newest, shards)
     values = [2**60, np.inf, b"a", 1j, range(3), {1}, np.int8(1), deque([1], 2), Counter("a")]
     flat = flatten([*values, FileRecord("", 0, ""), np.ones((2, 3), np.complex64).T])

@@ -56,9 +56,9 @@ TRAINING_FAULTS = (
     Fault(
         "stale state after a resize",
         "hpc_dl/checkpoint/restoring/differences.py",
-        "    if by_object:\n",
-        "    if False:\n",
-        "unit/checkpoint/test_divided.py",
+        "if refused := [name for name in reasons if not resume.accepts_loss(name)]:",
+        "if refused := []:",
+        "unit/checkpoint/test_whole_resume.py",
     ),
     Fault(
         "compiled pass never ends",
@@ -80,8 +80,8 @@ RUN_LIFE_FAULTS = (
     ),
     Fault(
         "another run continued",
-        "hpc_dl/checkpoint/storage/ownership.py",
-        "if may_continue(root, author, this):",
+        "hpc_dl/core/experiment.py",
+        "if not decision.refused:",
         "if True:",
         "unit/launch/test_run_ownership.py",
     ),

@@ -68,13 +68,13 @@ class DivergencePolicy:
         OptionError: A value is invalid.
     """
 
-    on_divergence: str = "warn"
+    on_divergence: str | None = None
     max_rollbacks: int = MAX_ROLLBACKS
     spike_factor: float | None = SPIKE_FACTOR
 
     def __post_init__(self) -> None:
-        if self.on_divergence not in ACTIONS:
-            valid = ", ".join(map(repr, ACTIONS))
+        if self.on_divergence not in (None, *ACTIONS):
+            valid = ", ".join(map(repr, (None, *ACTIONS)))
             raise OptionError(f"on_divergence={self.on_divergence!r}; valid: {valid}")
         if self.max_rollbacks < 0:
             raise OptionError(f"max_rollbacks={self.max_rollbacks}: must not be negative")
@@ -84,9 +84,14 @@ class DivergencePolicy:
             )
 
     @property
-    def acts(self) -> bool:
-        """Whether a divergence interrupts training."""
+    def interrupts(self) -> bool:
+        """Whether non-finite parameters interrupt training."""
         return self.on_divergence != "warn"
+
+    @property
+    def acts(self) -> bool:
+        """Whether a non-finite loss or a spike interrupts training too."""
+        return self.on_divergence in ("stop", "rollback")
 
     @property
     def rolls_back(self) -> bool:
@@ -385,7 +390,7 @@ class DivergenceMonitor:
             replace parameters during training.
         group: The ranks of the job.
         folders: The directories to mark as diverged, besides the launcher's run directory.
-        policy: Unless it only warns, a non-finite loss or a spike counts as a divergence too.
+        policy: Decides whether a non-finite loss or a spike counts as a divergence too.
         models: Returns the models, which are searched for FSDP units.
         buffers: Returns the buffers of the models.
         sync: Brings the parameters up to date, before a scan that may wait for them.
@@ -756,7 +761,7 @@ class DivergenceMonitor:
                     record_divergence(folder, divergence)
 
         write_queue.submit(mark)
-        if divergence is not None and self.policy.acts:
+        if divergence is not None and self.policy.interrupts:
             write_queue.flush()  # The job ends now.
 
 

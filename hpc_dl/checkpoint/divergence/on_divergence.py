@@ -94,30 +94,35 @@ class DivergenceHandler:
             loss: The loss of that step, unless `observe` has received it.
             is_final: Count a jump that is still undecided as a spike.
         """
-        if self._monitor.policy.acts and self._session.membership.have_opened:
+        policy = self._monitor.policy
+        if policy.interrupts and self._session.membership.have_opened:
             self._session.last_step = step
             if step != self.checked_step or loss is not None:
                 self.observe(step, loss)
             self.react(self._monitor.agree(step, is_final))
-            if self._session.ranks.rank == 0:
+            if policy.acts and self._session.ranks.rank == 0:
                 self._rollbacks.save_levels()
 
     def check_before_save(self, step: int) -> None:
         """React to a divergence, or else prepare for a rollback to the checkpoint of this step."""
-        self.check(step, None, is_final=False)
+        if self._monitor.policy.acts:  # The save itself finds non-finite parameters, but no spike.
+            self.check(step, None, is_final=False)
         self.remember_unsaved(step, is_start=False)
         if self._monitor.is_undecided:
             self._undecided_saves.add(step)
 
     def check_last_steps(self) -> None:
-        """Report a divergence in the steps since the ranks' last exchange."""
+        """React to a divergence in the steps since the ranks' last exchange."""
         step = self._session.last_step
         if self._monitor.policy.acts:
             self.check(step, None, is_final=True)
         elif step and self._session.elastic is not None:  # Every rank has all parameters.
-            self._monitor.report(self._monitor.check(step))
+            self._monitor.report(found := self._monitor.check(step))
+            if found is not None and self._monitor.policy.interrupts:
+                # The ranks have not agreed on it, so this one leaves without a collective.
+                raise diverged_error(found, self._session.directory.root)
         elif step:
-            self._monitor.agree(step)
+            self.react(self._monitor.agree(step))
 
     def check_error(self, error: BaseException) -> None:
         """Roll back if an exception has followed a divergence; see ``Checkpointer.check_error``."""
@@ -161,7 +166,7 @@ class DivergenceHandler:
             divergence: The ranks' agreed finding.
             obstacle: The reason why a rollback needs a restart, if there is one.
         """
-        if divergence is None or not self._monitor.policy.acts:
+        if divergence is None or not self._monitor.policy.interrupts:
             return
         session = self._session
         session.deferred = None

@@ -13,7 +13,8 @@ from hpc_dl.checkpoint.format.tensors import Array
 from hpc_dl.checkpoint.format.tree import tensor_of
 from hpc_dl.core.arrays import host_view
 from hpc_dl.core.compiled_names import uncompiled_name
-from hpc_dl.errors import CheckpointError, MissingComponentError, OptionError, UnsupportedError
+from hpc_dl.core.lazy import require
+from hpc_dl.errors import CheckpointError, OptionError, UnsupportedError
 
 #: What a ``PeftModel`` puts before the names of its base model.
 PREFIX = "base_model.model."
@@ -42,12 +43,7 @@ class Adapted:
             CheckpointError: The weights belong to another model.
             UnsupportedError: There are several adapters, or the adapter is a learned prompt.
         """
-        try:
-            import peft
-        except ImportError as error:
-            raise MissingComponentError(
-                "the model has a PEFT adapter, but peft is not installed; run `pip install peft`"
-            ) from error
+        peft = require("peft", "a model with a PEFT adapter", "peft")
         (self._name, settings), *others = adapters.items()
         self.config: Any = peft.get_peft_config(dict(settings))
         if others or self.config.is_prompt_learning:

@@ -6,7 +6,7 @@ all tensors without a gap. Source: https://huggingface.co/docs/safetensors, "For
 
 import json
 import math
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple, Self
 
@@ -38,17 +38,11 @@ TYPES = {
     "F64": "float64",
     "F8_E4M3": "float8_e4m3fn",
     "F8_E5M2": "float8_e5m2",
-}
-#: The types that the format has gained since. Only exports use them, so that earlier releases can
-#: still read the shards of a checkpoint.
-_LATER_TYPES = {
     "C64": "complex64",
     "F8_E4M3FNUZ": "float8_e4m3fnuz",
     "F8_E5M2FNUZ": "float8_e5m2fnuz",
 }
 _NAMES = {dtype: name for name, dtype in TYPES.items()}
-_ALL_TYPES = TYPES | _LATER_TYPES
-_ALL_NAMES = {dtype: name for name, dtype in _ALL_TYPES.items()}
 
 #: Arrays of other types are stored as their bytes (U8, one dimension more); their type is in the
 #: header's metadata, under this prefix and the array's name.
@@ -75,7 +69,7 @@ def type_name(dtype: Type) -> str:
 
 def has_safetensors_type(dtype: Type) -> bool:
     """Return whether an export can store a dtype as itself, rather than as bytes."""
-    return type_name(dtype) in _ALL_NAMES
+    return type_name(dtype) in _NAMES
 
 
 def is_ml_dtype(dtype: Type) -> bool:
@@ -116,7 +110,6 @@ def write_tensors(
     path: Path,
     tensors: Mapping[str, Array | StoredTensor | ChunkedTensor],
     metadata: Mapping[str, str],
-    is_export: bool = False,
 ) -> Written:
     """Write tensors durably to one safetensors file.
 
@@ -124,28 +117,25 @@ def write_tensors(
         tensors: Tensors by name, of any dtype but objects and records. A `StoredTensor` is streamed
             in chunks.
         metadata: Strings for the header.
-        is_export: Use all types of the format, for other libraries to read.
 
     Raises:
         CheckpointError: The file cannot be written, or its header would be too long.
     """
-    return write_durably(path, lambda: encode_tensors(str(path), tensors, metadata, is_export))
+    return write_durably(path, lambda: encode_tensors(str(path), tensors, metadata))
 
 
 def encode_tensors(
     what: str,
     tensors: Mapping[str, Array | StoredTensor | ChunkedTensor],
     metadata: Mapping[str, str],
-    is_export: bool = False,
 ) -> Iterator[bytes | memoryview]:
     """Return the chunks of the file that `write_tensors` writes; errors call it ``what``."""
     # With the widest types first, each array is aligned for its type.
     names = sorted(tensors, key=lambda name: (-tensors[name].dtype.itemsize, name))
     texts, header, end = dict(metadata), {}, 0
-    known = _ALL_NAMES if is_export else _NAMES
     for name in names:
         array = tensors[name]
-        shape, stored = array.shape, known.get(type_name(array.dtype))
+        shape, stored = array.shape, _NAMES.get(type_name(array.dtype))
         if stored is None:
             texts[_TYPE_OF + name] = type_name(array.dtype)
             shape, stored = (*shape, array.dtype.itemsize), "U8"
@@ -335,7 +325,7 @@ def check_shape(shape: Sequence[int], dtype: Type) -> None:
 
 def _location(entry: Mapping[str, Any], true_type: str | None, data: int) -> TensorLocation:
     """Validate a header entry; raises ``ValueError``, ``TypeError`` or ``KeyError``."""
-    dtype, shape = type_named(_ALL_TYPES[entry["dtype"]]), tuple(entry["shape"])
+    dtype, shape = type_named(TYPES[entry["dtype"]]), tuple(entry["shape"])
     begin, end = entry["data_offsets"]
     check_sizes((begin, end))
     check_shape(shape, dtype)
@@ -347,16 +337,3 @@ def _location(entry: Mapping[str, Any], true_type: str | None, data: int) -> Ten
             raise ValueError(f"{shape} cannot be {dtype}")
         shape = shape[:-1]
     return TensorLocation(dtype, shape, data + begin, end - begin)
-
-
-def read_tensors(
-    path: Path, names: Container[str] | None = None
-) -> tuple[dict[str, Array], dict[str, str]]:
-    """Read a file's arrays, or only those in ``names``, and its header's metadata.
-
-    Raises:
-        CheckpointError: The file cannot be read, or is damaged.
-    """
-    with TensorFile(path) as file:
-        chosen = [name for name in file.locations if names is None or name in names]
-        return {name: file.read(name) for name in chosen}, file.metadata

@@ -40,19 +40,6 @@ VALUES = "plain values"
 AS = "as"
 #: The first item under `AS` if a dict holds the components of one tensor.
 TENSOR = "tensor"
-#: The types of nodes that the first three schemas have.
-_FIRST_TYPES = {
-    "dict",
-    "tuple",
-    "int",
-    "float",
-    "bytes",
-    "scalar",
-    "array",
-    "torch",
-    "size",
-    "dtype",
-}
 #: The types of torch whose instances are attributes of that module, such as ``torch.strided``.
 _CONSTANTS = ("layout", "memory_format", "qscheme")
 #: The largest integer that every JSON parser reads exactly; larger ones are written in hex.
@@ -217,13 +204,6 @@ def parse_structure(text: str, ranks: int = 0) -> Json:
         return node
 
     return json.loads(text, object_hook=checked)
-
-
-def has_later_types(node: Json) -> bool:
-    """Return whether a structure has types that releases before schema 4 cannot rebuild."""
-    if isinstance(node, dict):
-        return not node.keys() <= _FIRST_TYPES or any(map(has_later_types, node.values()))
-    return isinstance(node, list) and any(map(has_later_types, node))
 
 
 def is_scalar(x: Any) -> bool:

@@ -2,9 +2,10 @@
 
 | object | common state | state of each rank |
 |---|---|---|
-| torch module | parameters, persistent buffers | |
+| torch module | parameters, persistent buffers | states of its torchmetrics |
 | torch optimizer | its state and options | residuals of compression |
 | torch LR scheduler | its values, but not its functions | |
+| Accelerate's prepared loader | its epoch and batch | the random numbers of its order |
 | Keras model | variables, also of its optimizers; vocabularies | seeds of layers such as Dropout |
 | Keras optimizer | slots, steps, learning rate | residuals of compression |
 | TensorFlow variable, module or other trackable | its variables and tables | iterators, RNGs |
@@ -73,10 +74,18 @@ def part_of(name: str, thing: object) -> Part:
         from hpc_dl.checkpoint.parts import on_keras
 
         found = on_keras.part_of(name, thing)
+    if found is None and "torchmetrics" in sys.modules:
+        from hpc_dl.checkpoint.parts import on_torchmetrics
+
+        found = on_torchmetrics.part_of(name, thing)
     if found is None and "torch" in sys.modules:
         from hpc_dl.checkpoint.parts import on_torch
 
         found = on_torch.part_of(name, thing)
+    if found is None and "accelerate.data_loader" in sys.modules:
+        from hpc_dl.checkpoint.parts import on_accelerate
+
+        found = on_accelerate.part_of(name, thing)
     if found is not None:
         return found
     generator = savable_generator(thing)

@@ -6,7 +6,6 @@ one that the user tracks.
 
 import hashlib
 import json
-import logging
 import random
 import sys
 from collections.abc import Callable, Sequence
@@ -18,8 +17,7 @@ from hpc_dl.checkpoint.parts.base import LOAD_LAST, entries_of_all, is_model_par
 from hpc_dl.checkpoint.saving.snapshot import host_array
 from hpc_dl.core.arrays import gpu_module, gpu_type
 from hpc_dl.world import current, is_initialized
-
-log = logging.getLogger("hpc_dl.checkpoint")
+from hpc_dl.world.devices import torch_device
 
 
 class SavableGenerator(Protocol):
@@ -55,21 +53,16 @@ class ProcessGenerators:
         return states
 
     def load_rank_states(self, states: Sequence[Any], rank: int, size: int) -> None:
+        kind = gpu_type()
+        # Under TensorFlow, torch only carries the collectives, which draw no random numbers.
+        is_unused = is_initialized() and current().framework == "tensorflow"
+        if kind is not None and not is_unused and entries_of_all(states, f"{kind}.0"):
+            torch_device()  # The run has used its device, but the script may not have yet.
         generators = _process_generators()
         for name, generator in generators.items():
             saved = entries_of_all(states, name)
             if saved:
                 generator.write(state_for_rank(saved, rank, generator))
-        if is_initialized() and current().framework == "tensorflow":
-            return  # torch only carries the collectives, which draw no random numbers from it.
-        kind = gpu_type()
-        unused = kind is not None and f"{kind}.0" not in generators
-        if unused and rank == 0 and entries_of_all(states, f"{kind}.0"):
-            log.warning(
-                "the checkpoint's %s RNG state was not restored, because this process has not used "
-                "the device yet; move the model to the device before restore()",
-                kind,
-            )
 
 
 class GeneratorPart:

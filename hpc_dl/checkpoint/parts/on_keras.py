@@ -56,6 +56,11 @@ def part_of(name: str, thing: object) -> Part | None:
     return ModelPart(name, thing) if keras_api.is_layer(thing) else Optimizer(name, thing)
 
 
+def weights_of(name: str, thing: object) -> object:
+    """Return the part for only the weights of a Keras model, or any other object as it is."""
+    return ModelWeights(name, thing) if isinstance(part_of(name, thing), ModelPart) else thing
+
+
 def link_parts(parts: Sequence[Part]) -> None:
     """Link the models and optimizers that are saved together.
 
@@ -116,8 +121,6 @@ class FitProgress:
     """This rank's restored state, unless the world size has changed."""
     is_restored: bool = False
     """Whether the model was restored after its last fit."""
-    has_reported_edit: bool = False
-    """Whether the running fit has warned that its settings differ from the saved ones."""
 
 
 _progress: WeakKeyDictionary[Any, FitProgress] = WeakKeyDictionary()
@@ -339,7 +342,12 @@ class ModelPart(LibraryPart):
         Raises:
             CheckpointError: The state belongs to a different model.
         """
-        in_parts = ("variables", "optimizer", "optimizers")
+        self._load_variables(state)
+        progress = fit_progress(self.thing)
+        progress.state, progress.is_restored = restored(state.get("fit")), True
+
+    def _load_variables(self, state: Mapping[str, Any]) -> None:
+        in_parts = ("variables", "optimizer", "optimizers", "fit")
         state = {key: value if key in in_parts else restored(value) for key, value in state.items()}
         if not self.thing.built and state["shapes"]:
             self.thing.build_from_config(state["shapes"])
@@ -359,8 +367,6 @@ class ModelPart(LibraryPart):
         for name, part in self._own_optimizers().items():
             if name in state.get("optimizers", {}):
                 part.load(state["optimizers"][name])
-        progress = fit_progress(self.thing)
-        progress.state, progress.is_restored = state.get("fit"), True
 
     def boxes_to_load(self, state: Mapping[str, Any]) -> Iterator[WantedBox]:
         """Yield the boxes that `load` is going to read."""
@@ -433,6 +439,23 @@ class ModelPart(LibraryPart):
             for name, optimizer in optimizers.items()
             if not any(optimizer is other for other in self.others)
         }
+
+
+class ModelWeights(ModelPart):
+    """The part that loads a model without its optimizers, its seeds and the progress of ``fit``."""
+
+    def load(self, state: Mapping[str, Any]) -> None:
+        """Assign the saved variables; see `ModelPart.load`."""
+        self._load_variables(state)
+
+    def load_rank_states(self, states: Sequence[Any], rank: int, size: int) -> None:
+        """Load nothing."""
+
+    def _optimizer(self) -> None:
+        return None
+
+    def _own_optimizers(self) -> dict[str, ModelOptimizer]:
+        return {}
 
 
 def _variable_boxes(saved: Mapping[str, Any], own: Mapping[str, Any]) -> Iterator[WantedBox]:
@@ -521,8 +544,8 @@ def saved_optimizers(model: Any) -> dict[str, Any]:
     return others if compiled is None else {"optimizer": compiled, **others}
 
 
-def learning_rates(things: Mapping[str, Any]) -> dict[str, float]:
-    """Return the learning rates that are saved with the Keras objects among these, by path.
+def learning_rates(things: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the rate variables that are saved with the Keras objects among these, by path.
 
     A schedule is not saved, and neither are an optimizer's other options.
     """
@@ -530,13 +553,13 @@ def learning_rates(things: Mapping[str, Any]) -> dict[str, float]:
     for name, thing in things.items():
         if keras_api.is_optimizer(thing):
             optimizers[name] = thing
-        elif keras_api.is_layer(thing) and not fit_progress(thing).has_reported_edit:
+        elif keras_api.is_layer(thing):
             sync_variables(thing)
             optimizers |= {f"{name}/{key}": x for key, x in saved_optimizers(thing).items()}
     # An optimizer may be tracked both with its model and on its own.
     names = {id(optimizer): name for name, optimizer in optimizers.items()}.values()
     rates = {name: keras_api.learning_rate_variable(optimizers[name]) for name in names}
-    return {name: float(rate.numpy()) for name, rate in rates.items() if rate is not None}
+    return {name: rate for name, rate in rates.items() if rate is not None}
 
 
 def _submodel_optimizers(model: Any) -> dict[str, Any]:

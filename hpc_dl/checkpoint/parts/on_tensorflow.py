@@ -90,6 +90,7 @@ class IteratorPart(LibraryPart):
 
     #: A rehearsal skips the state, which depends on how far the iterator has read ahead.
     _not_compared = ".*"
+    is_data_position = True
 
     def state(self) -> None:
         """Return None: an iterator has no replicated state."""

@@ -164,6 +164,10 @@ class Module(LibraryPart):
         """Yield the parameters with their names in the state."""
         return ((uncompiled_name(name), p) for name, p in self._plain().named_parameters())
 
+    def named_buffers(self) -> Iterator[tuple[str, torch.Tensor]]:
+        """Yield the buffers with their names in the module."""
+        return self._plain().named_buffers()
+
     def names(self) -> Collection[str]:
         """Return the names of the tensors that this rank has."""
         return {*map(uncompiled_name, self._plain().state_dict()), BASE}
@@ -553,6 +557,11 @@ class ZeroRedundancyState:
             )
         self._name = name
         self._optimizer = optimizer
+
+    @property
+    def param_groups(self) -> Any:
+        """The options of all ranks' parameters, which each step copies to the local optimizer."""
+        return self._optimizer.param_groups
 
     def whole_parameters(self) -> Sequence[Sequence[torch.Tensor]]:
         """Return the parameters of all ranks, by group."""

@@ -24,7 +24,7 @@ VARIABLES = "No variable that outlives an epoch starts over at a resume"
 FINISHED = "A finished run stays finished"
 
 #: The kinds of the warnings of ordinary runs that belong to a check.
-WARNINGS = {"metrics": EVALUATION, "files": FILES, "unsaved": FINISHED}
+WARNINGS = {"metrics": EVALUATION, "files": FILES}
 
 _ONE_RANK = "it needs several ranks"
 _NOT_ENDED = "the script had not ended; give it a few short epochs, or raise --steps"
@@ -43,8 +43,7 @@ _STAY_STOPPED = """\
 If it stops early, keep that in a tracked dict, and test it before each epoch:
     for epoch in loader.epochs(epochs):
         if progress["waited"] >= patience:
-            break
-Call checkpoint.save() after the loop."""
+            break"""
 _STAY_STOPPED_IN_TRAINER = (
     "If it stops early or ends between two saves, save at its end, and skip a finished training."
 )
@@ -144,11 +143,9 @@ def check_evaluations(first: list[Record]) -> Check:
             _at(
                 shortened(in_loaders),
                 "this loop sees only one rank's share of the data, and no hvd.allreduce or "
-                "hvd.allgather follows it. Create its loader with remainder='uneven', and combine "
-                "its results after the loop, on every rank:\n"
+                "hvd.allgather follows it. Combine its results after the loop, on every rank:\n"
                 "    correct, total = hvd.allreduce(torch.tensor([correct, total]), op=hvd.Sum)\n"
-                "Or evaluate all the data on each rank, with torch's own DataLoader. Do that if "
-                "the samples of a batch belong together, because sharding separates them.",
+                "Or evaluate all the data on each rank, with torch's own DataLoader.",
             )
         )
     if in_keras:
@@ -260,8 +257,6 @@ def _started_over(
 
 def check_unfinished(first: list[Record]) -> Check | None:
     """Return the last check if starting the script once more would tell nothing new."""
-    if findings := _warned(first, FINISHED):
-        return Check(FINISHED, findings)
     return Check(FINISHED, obstacle=_NOT_ENDED) if first[0].was_stopped else None
 
 

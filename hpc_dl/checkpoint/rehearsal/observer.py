@@ -1,7 +1,7 @@
 """Observe a rank's datasets, evaluations and files during the first start of a rehearsal.
 
-The worker starts the observer before the script, and only on several ranks. `checks` compares what
-the ranks have noted.
+The worker calls `observe_start` before the script. Only several ranks get an observer, and `checks`
+compares what they have noted.
 """
 
 import json
@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from hpc_dl.checkpoint.rehearsal import datasets, patches, script
+from hpc_dl.checkpoint.rehearsal.backups import Backups
 from hpc_dl.checkpoint.rehearsal.records import (
     PLAN,
     UNKNOWN,
@@ -88,7 +89,6 @@ class Observer:
         observed.on_batch = self.add_batch
         observed.on_last_batch = self._on_last_batch
         patches.observe_collectives(self._on_collective)
-        patches.observe_hdf5.install(self._note_file)
         patches.observe_evaluate.install(self._on_evaluate)
         at_clean_exit(self._at_exit)
 
@@ -185,13 +185,14 @@ class Observer:
     def _on_audit(self, event: str, arguments: tuple[Any, ...]) -> None:
         # Ranks may update their own rows of a file that exists, so opening it is not enough.
         if event == "open" and arguments[2] & self._writes and not isinstance(arguments[0], int):
-            self._note_file(arguments[0])
+            self.note_file(arguments[0])
 
     def _on_file(self, event: FileEvent) -> None:
         if event.action == "write" and event.is_checkpoint:  # Native code may write it.
-            self._note_file(event.path)
+            self.note_file(event.path)
 
-    def _note_file(self, name: str | bytes | os.PathLike[str]) -> None:
+    def note_file(self, name: str | bytes | os.PathLike[str]) -> None:
+        """Note that a file is being written."""
         if self._is_finalizing():
             return
         try:
@@ -227,9 +228,18 @@ def _unseen() -> str:
 running: Observer | None = None
 
 
-def observe_first_start(folder: str, rank: int) -> None:
-    """Start the observer of this rank, unless the rehearsal in ``folder`` is resuming."""
+def observe_start(folder: Path, rank: int, size: int) -> None:
+    """Protect earlier files, and start the observer unless the start in ``folder`` is a resume."""
     global running
-    if Plan(*json.loads(Path(folder, PLAN).read_text())).saves:
-        running = Observer(Path(folder), rank)
+    backups = Backups(folder.parent)
+    backups.watch(scratch=folder)
+    if size > 1 and Plan(*json.loads((folder / PLAN).read_text())).saves:
+        running = Observer(folder, rank)
         running.start()
+
+    def on_hdf5(name: str, is_shared: bool) -> None:
+        backups.before_write(name)
+        if running is not None and not is_shared:
+            running.note_file(name)
+
+    patches.observe_hdf5.install(on_hdf5)

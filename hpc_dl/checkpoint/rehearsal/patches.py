@@ -46,15 +46,14 @@ def observe_collectives(observe: Callable[[CallSignature], None]) -> None:
 
 
 @patch("h5py", replaces=["File.__init__"], feature="the rehearsal's check of HDF5 files")
-def observe_hdf5(h5py: Any, observe: Callable[[Any], None]) -> None:
-    """Report the HDF5 files that are opened for writing, such as Keras' ``.h5`` models."""
+def observe_hdf5(h5py: Any, observe: Callable[[Any, bool], None]) -> None:
+    """Report each HDF5 file that is opened for writing, and whether ranks may share it that way."""
 
     def opening(
         file: object, name: object = None, mode: str = "r", *_: Any, **options: Any
     ) -> None:
-        is_path = isinstance(name, str | bytes | os.PathLike)
-        if is_path and mode in ("w", "w-", "x", "a") and options.get("driver") != "mpio":
-            observe(name)
+        if isinstance(name, str | bytes | os.PathLike) and mode != "r":
+            observe(name, mode == "r+" or options.get("driver") == "mpio")
 
     _call_first(h5py.File, "__init__", opening)
 

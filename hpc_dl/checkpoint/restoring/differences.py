@@ -5,7 +5,12 @@ from collections.abc import Iterable, Iterator
 
 from hpc_dl.checkpoint.format.manifest import Manifest
 from hpc_dl.checkpoint.format.tree import AS, OF_RANK, VALUES, Json, content_of, tensor_paths
-from hpc_dl.core.text import shortened
+from hpc_dl.checkpoint.script_checks.resume import HAS_REPLICAS, Resume
+from hpc_dl.checkpoint.state.tracked import TrackedObjects
+from hpc_dl.core.experiment import how_to_accept
+from hpc_dl.core.omissions import RESIZE_REFUSED
+from hpc_dl.core.text import plural, shortened
+from hpc_dl.errors import CheckpointError
 
 log = logging.getLogger("hpc_dl.checkpoint")
 
@@ -50,20 +55,49 @@ def _without_tensors(node: Json) -> Json:
     return kind if kind in ("array", "torch") else [kind, _without_tensors(value), node.get(AS)]
 
 
-def warn_of_differences(
-    paths: Iterable[str], manifest: Manifest, size: int, may_differ: Iterable[str]
-) -> None:
-    """Log one warning that names the objects with `differing_paths`, unless they ``may_differ``."""
-    exempt = tuple(f"{name}/" for name in may_differ)
-    by_object: dict[str, list[str]] = {}
+def check_rank_state(tracked: TrackedObjects, paths: Iterable[str], resume: Resume) -> None:
+    """Refuse another world size if it loses state of some ranks, unless that is meant to differ.
+
+    Args:
+        tracked: The objects that will load the state.
+        paths: The `differing_paths` of the checkpoint.
+        resume: The checkpoint, and what the user accepts.
+
+    Raises:
+        CheckpointError: An object would lose state, and that is not accepted.
+    """
+    exempt = tuple(f"{name}/" for name in tracked.may_differ())
+    # The script's own objects may hold copies of a model's buffers, as its best weights do.
+    buffers = tuple(f"/{name}" for name in tracked.buffer_names())
+    own = tuple(f"{name}/" for name in tracked.script_state())
+    # Under a strategy, parameters are meant to differ, and all ranks load the global model.
+    parameters = dict(tracked.named_parameters()) if resume.settings.get(HAS_REPLICAS) else {}
+    harmless: list[str] = []
+    lost: dict[str, list[str]] = {}
     for path in sorted(paths):
-        if not f"{path}/".startswith(exempt):
-            by_object.setdefault(path.partition("/")[0], []).append(path)
-    if by_object:
+        if f"{path}/".startswith(exempt):
+            continue
+        if path in parameters or (f"{path}/".startswith(own) and not path.endswith(buffers)):
+            lost.setdefault(path.partition("/")[0], []).append(path)
+        else:
+            harmless.append(path)
+    reasons = {name: f"differed between them in {shortened(x, 2)}" for name, x in lost.items()}
+    for path in tracked.data_sources():
+        reasons[path.partition("/")[0]] = (
+            "is a position in their division of the data, so this epoch would skip or repeat "
+            "samples (hvd.DataLoader resumes on any world size)"
+        )
+    if refused := [name for name in reasons if not resume.accepts_loss(name)]:
+        ranks = plural(resume.saved_size, "rank")
+        found = "; ".join(f"{name!r} {reasons[name]}" for name in refused)
+        raise CheckpointError(
+            f"{RESIZE_REFUSED}, because {ranks} saved it, and {found}. Resume on {ranks}, or give "
+            "the object rank_state() and load_rank_states() to redistribute its state. To give "
+            f"every rank the lowest rank's state, {how_to_accept(refused)}"
+        )
+    if taken := [*reasons, *harmless]:
         log.warning(
-            "the state of %s differed between the %d ranks that saved step %d (%s). With a world "
-            "size of %d, every rank loads the lowest rank's values. To keep those of each "
-            "rank, resume on %d ranks, or give the object rank_state() and load_rank_states()",
-            *(", ".join(by_object), manifest.size, manifest.step),
-            *("; ".join(shortened(own, 2) for own in by_object.values()), size, manifest.size),
+            "the world size has changed from %d, so every rank loads the lowest rank's state of %s",
+            resume.saved_size,
+            shortened(taken),
         )

@@ -23,7 +23,7 @@ from hpc_dl.checkpoint.format.manifest import (
 )
 from hpc_dl.checkpoint.format.shards import SMALL, WriteAssignment, divide
 from hpc_dl.checkpoint.format.tensors import type_name, type_of
-from hpc_dl.checkpoint.format.tree import OF_RANK, Flat, Json, content_of, has_later_types
+from hpc_dl.checkpoint.format.tree import OF_RANK, Flat, Json, content_of
 from hpc_dl.checkpoint.ranks.coordination import Ranks
 from hpc_dl.errors import CheckpointError
 
@@ -37,8 +37,6 @@ class TensorDivision(NamedTuple):
     """The sharded tensors."""
     union: Json = None
     """The structure with the entries of all ranks, if these differ; see `Manifest`."""
-    has_later_types: bool = False
-    """Whether the structure of some rank needs schema 4."""
 
 
 def union_of(structures: Iterable[Sequence[Any]], shared: Container[str]) -> Json:
@@ -185,7 +183,7 @@ class Planner:
 
         def check() -> Any:
             own = [[ranks.rank, flat.structure]] if ranks.rank in senders else []
-            return [plan.checksums(flat, digests), own, has_later_types(flat.structure)]
+            return [plan.checksums(flat, digests), own]
 
         def finish(found: Any) -> Any:
             assert self._job is not None
@@ -198,7 +196,7 @@ class Planner:
                 )
             union = union_of(found[1], plan.equal | plan.sharded) if senders else None
             divided = self._job.divided(set(different))
-            divisions.append(TensorDivision(self._job.equal, divided, union, found[2]))
+            divisions.append(TensorDivision(self._job.equal, divided, union))
             return different
 
         different = ranks.run_and_reduce("planning the save", check, _merge_checks, finish)
@@ -345,7 +343,7 @@ def _merge_groups(first: dict[str, Any], second: dict[str, Any]) -> dict[str, An
 def _merge_checks(first: list[Any], second: list[Any]) -> list[Any]:
     for path, term in second[0].items():
         first[0][path] = (first[0].get(path, 0) + term) % _PRIME
-    return [first[0], first[1] + second[1], first[2] or second[2]]
+    return [first[0], first[1] + second[1]]
 
 
 # --- rank 0's view --------------------------------------------------------------------

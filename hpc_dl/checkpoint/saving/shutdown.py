@@ -5,6 +5,7 @@ from typing import NoReturn
 
 from hpc_dl.checkpoint.divergence.detection import DivergenceMonitor, diverged_error
 from hpc_dl.checkpoint.divergence.unsaved_state import UnsavedHistory
+from hpc_dl.checkpoint.saving import unclosed
 from hpc_dl.checkpoint.saving.save_session import SaveSession
 from hpc_dl.checkpoint.scheduling.stop import Reason, exit_after_save
 from hpc_dl.comm.mailbox import PeerFailedError
@@ -101,6 +102,7 @@ class Shutdown:
     def release(self) -> None:
         """Release the directory without involving the other ranks."""
         self.is_closed = True
+        unclosed.forget(self._session)
         self._monitor.close()
         self._unsaved.clear()
         lock = self._session.directory.lock

@@ -26,9 +26,12 @@ from hpc_dl.checkpoint.parts.base import (
     replicated_objects,
     state_for_new_rank,
 )
+from hpc_dl.checkpoint.parts.generators import GeneratorPart
+from hpc_dl.checkpoint.parts.values import Values
 from hpc_dl.checkpoint.restoring.collective_read import Needs
 from hpc_dl.checkpoint.state.script_code import code_paths, with_code, without_code
 from hpc_dl.core.compiled_names import uncompiled_name
+from hpc_dl.core.samplers import live_samplers
 from hpc_dl.core.text import shortened
 from hpc_dl.errors import OptionError, UnsupportedError
 from hpc_dl.world import current, is_initialized
@@ -37,9 +40,14 @@ log = logging.getLogger("hpc_dl.checkpoint")
 
 
 class TrackedObjects:
-    """Collects and loads the state of named objects."""
+    """Collects and loads the state of named objects.
 
-    def __init__(self) -> None:
+    Args:
+        has_generators: Whether the state includes the global RNGs.
+    """
+
+    def __init__(self, has_generators: bool = True) -> None:
+        self._has_generators = has_generators
         self.by_name: dict[str, object] = {}
         self._leaves: list[tuple[str, Part]] = []
         self._reported_code: set[str] = set()
@@ -90,8 +98,29 @@ class TrackedObjects:
             )
         ]
 
+    def script_state(self) -> list[str]:
+        """Return the paths of the plain values, and of the objects with a ``state_dict``."""
+        return [name for name, part in self._leaves if isinstance(part, Values | StateDictPart)]
+
+    def has_opaque_objects(self) -> bool:
+        """Return whether the state of some object may include that of an optimizer."""
+        known = {*self.samplers(), *self.data_sources()}
+        return any(
+            isinstance(part, StateDictPart) or not isinstance(part, LibraryPart | GeneratorPart)
+            for name, part in self._leaves
+            if name not in known
+        )
+
+    def buffer_names(self) -> set[str]:
+        """Return the names of the tracked torch modules' buffers, each within its module."""
+        return {
+            uncompiled_name(name)
+            for _, part in self._leaves
+            for name, _ in getattr(part, "named_buffers", tuple)()
+        }
+
     def data_sources(self) -> list[str]:
-        """Return the paths of torch's loaders, samplers and streams that cannot be resharded.
+        """Return the paths of the loaders, samplers and iterators that cannot be resharded.
 
         Their state is a position in the rank's own data, even if all ranks have the same.
         """
@@ -100,9 +129,9 @@ class TrackedObjects:
         return [
             name
             for name, part in self._leaves
-            if isinstance(part, StateDictPart)
-            and isinstance(part.thing, kinds)
-            and name not in exempt
+            if getattr(part, "is_data_position", False)
+            or (isinstance(part, StateDictPart) and isinstance(part.thing, kinds))
+            if name not in exempt
         ]
 
     def sync(self) -> None:
@@ -150,6 +179,19 @@ class TrackedObjects:
             for name, thing in self.by_path().items()
             if isinstance(thing, kind) or hasattr(thing, "whole_parameters")
         }
+
+    def schedulers(self) -> dict[str, Any]:
+        """Return torch's schedulers by their paths, also those that Accelerate has wrapped."""
+        kind = getattr(sys.modules.get("torch.optim.lr_scheduler"), "LRScheduler", ())
+        wrapper = getattr(sys.modules.get("accelerate.scheduler"), "AcceleratedScheduler", ())
+        found = {k: x.scheduler if isinstance(x, wrapper) else x for k, x in self.by_path().items()}
+        return {name: thing for name, thing in found.items() if isinstance(thing, kind)}
+
+    def samplers(self) -> dict[str, Any]:
+        """Return our samplers by their paths; that of an ``hvd.DataLoader`` has the loader's."""
+        names = {id(thing): name for name, thing in self.by_path().items()}
+        names |= {id(loader._sampler): names[id(loader)] for loader in self.loaders()}
+        return {names[id(x)]: x for x, _ in live_samplers() if id(x) in names}
 
     def needs(self) -> Needs:
         """Describe the objects for the ranks that read a checkpoint together."""
@@ -272,7 +314,8 @@ class TrackedObjects:
 
     def _part(self) -> NamedParts:
         self.sync()
-        part = part_of("", {**self.by_name, GENERATORS: generators()})
+        more = {GENERATORS: generators()} if self._has_generators else {}
+        part = part_of("", self.by_name | more)
         assert isinstance(part, NamedParts)
         return part
 

@@ -11,13 +11,13 @@ import tempfile
 import time
 import weakref
 from collections.abc import Callable, Iterable, Iterator
-from pathlib import Path
 from typing import Any, NamedTuple, Protocol, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
 
 from hpc_dl.comm.protocol import Array
+from hpc_dl.core.resources import boot_id
 from hpc_dl.core.text import list_ranks
 from hpc_dl.errors import HpcDlError
 
@@ -176,9 +176,7 @@ def _folder() -> str:
 
 def shared_memory_of_this_process() -> str:
     """Return an identifier that is equal for processes that can share memory from ``allocate``."""
-    return (
-        f"{Path('/proc/sys/kernel/random/boot_id').read_text().strip()}:{os.stat(_folder()).st_dev}"
-    )
+    return f"{boot_id()}:{os.stat(_folder()).st_dev}"
 
 
 def _open_shared(node: NodeGroup) -> int:

@@ -4,17 +4,18 @@ Slurm sends SIGTERM to every process of a job that is cancelled or preempted. A 
 between two steps, and never gets there without its children: a ``DataLoader`` raises wherever the
 rank happens to be, and a ``Pool`` waits forever for the lost task.
 
-So the workers of loaders and pools outlive the signal, until the rank ends them or exits. Any other
-child dies of it: a program would pass an ignored signal on to its own children, which it could then
-no longer terminate.
+So the workers of loaders and pools outlive the signal, until the rank ends them or exits, and so do
+the compilers that ``torch.compile`` runs. Any other child dies of it: a program would pass an
+ignored signal on to its own children, which it could then no longer terminate.
 """
 
 import _thread
 import logging
 import os
 import signal
+import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from functools import partial, wraps
 from types import FrameType
@@ -143,6 +144,49 @@ def _keep_handlers_in_loaders(data: Any) -> None:
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
     data._utils.signal_handling._set_worker_signal_handlers = set_other_handlers
+
+
+def protect_compilers(signals: Collection[int]) -> None:
+    """Keep signals from the programs that Inductor starts, which a step may be waiting for."""
+    _protect_cpp_compiler.install(signals)
+    _protect_compile_workers.install(signals)
+
+
+@patch(
+    "torch._inductor.cpp_builder",
+    replaces=["CppBuilder.build", "torch._inductor.cpu_vec_isa:VecISA.check_build"],
+    feature="the final save of a job that is stopped while torch.compile builds C++ code",
+)
+def _protect_cpp_compiler(module: Any, signals: Collection[int]) -> None:
+    _block_during(module.CppBuilder, "build", signals)
+    _block_during(sys.modules["torch._inductor.cpu_vec_isa"].VecISA, "check_build", signals)
+
+
+@patch(
+    "torch._inductor.compile_worker.subproc_pool",
+    replaces=["SubprocPool.__init__"],
+    feature="the final save of a job that is stopped while torch.compile builds Triton kernels",
+)
+def _protect_compile_workers(module: Any, signals: Collection[int]) -> None:
+    _block_during(module.SubprocPool, "__init__", signals)  # They exit when the rank has.
+
+
+def _block_during(owner: type, name: str, signals: Collection[int]) -> None:
+    """Block signals in the thread that runs a method, whose child processes inherit the mask.
+
+    A process group of their own would not do, because Slurm signals each process.
+    """
+    method = getattr(owner, name)
+
+    @wraps(method)
+    def blocking(*arguments: Any, **options: Any) -> Any:
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, signals)
+        try:
+            return method(*arguments, **options)
+        finally:
+            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+    setattr(owner, name, blocking)
 
 
 @patch(

@@ -93,11 +93,15 @@ def begin_after_failure(code: int, abort_mpi: bool = True) -> None:
 
 def skip_mpi_finalize(code: int) -> None:
     """Exit with ``code`` after Python's shutdown, just before mpi4py would finalize MPI."""
-    if not _is_mpi_running():
-        return
-    # mpi4py finalizes in a Py_AtExit handler, and cannot be told otherwise once it is imported. A
-    # later handler runs first, but must be a C function and gets no arguments. So it is exit(),
-    # whose own handlers do get one: they flush C's streams, and set the exit code.
+    # mpi4py finalizes in a Py_AtExit handler, and cannot be told otherwise once it is imported.
+    if _is_mpi_running():
+        set_exit_code(code)
+
+
+def set_exit_code(code: int) -> None:
+    """Exit with ``code`` after Python's shutdown. An exit handler has no other way to fail."""
+    # The last Py_AtExit handler runs first, but must be a C function and gets no arguments. So it
+    # is exit(), whose own handlers do get one: they flush C's streams, and set the exit code.
     libc = ctypes.CDLL(None)
     libc["__cxa_atexit"](libc["_exit"], ctypes.c_void_p(code), None)
     libc["__cxa_atexit"](libc.fflush, None, None)

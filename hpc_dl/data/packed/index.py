@@ -7,7 +7,6 @@ header, then the offset at which the last sample ends.
 import io
 import os
 from collections.abc import Callable
-from itertools import pairwise
 from pathlib import Path
 from types import TracebackType
 from typing import Self
@@ -110,12 +109,6 @@ class ShardFile:
         except ValueError as error:
             raise self._damaged(number) from error
 
-    def read_range(self, begin: int, end: int) -> list[Sample]:
-        """Return the samples in ``[begin, end)`` with a single read."""
-        data = self.read_bytes(begin, end)
-        places = (self.offsets[begin : end + 1] - self.offsets[begin]).tolist()
-        return [self._decode(n, data, *span) for n, span in enumerate(pairwise(places), begin)]
-
     def read_bytes(self, begin: int, end: int) -> bytes:
         """Return the raw tar bytes of the samples in ``[begin, end)``."""
         if not 0 <= begin <= end < len(self.offsets):
@@ -151,12 +144,6 @@ class ShardFile:
                 raise DataError(f"{self.path} is truncated within a sample; {_REPAIR}")
             data += more
         return data
-
-    def _decode(self, number: int, data: bytes, begin: int, end: int) -> Sample:
-        try:
-            return decode_sample(data, begin, end)
-        except ValueError as error:
-            raise self._damaged(number) from error
 
     def _damaged(self, number: int) -> DataError:
         return DataError(f"{self.path}: sample {number} is damaged; {_REPAIR}")

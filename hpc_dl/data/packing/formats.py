@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
 
+from hpc_dl.core.text_encoding import encoding_of
 from hpc_dl.data.compression import open_stream
 from hpc_dl.data.listing import ENDINGS, DirectoryTree, list_folders, normalise_name, shortened
 from hpc_dl.data.mnist import find_pair
@@ -14,7 +15,7 @@ from hpc_dl.data.packing.media import AUDIO, VIDEO, is_media
 from hpc_dl.data.packing.options import FORMATS, PackOptions
 from hpc_dl.data.packing.source import file_state, leave_out
 from hpc_dl.data.packing.splits import split_of
-from hpc_dl.data.text.files import COMPRESSED, JSON_LINES, marked_encoding, starts_like_json
+from hpc_dl.data.text.files import COMPRESSED, JSON_LINES, starts_like_json
 from hpc_dl.errors import DataError, OptionError
 
 
@@ -214,7 +215,7 @@ def _lists_files(table: str, names: set[str]) -> bool:
     """Return whether most of the first lines of a text table contain one of some file names."""
     with open_stream(table) as (file, _):
         head = file.read(_HEAD)
-    text = normalise_name(head.decode(marked_encoding(head, "utf-8"), "replace"))
+    text = normalise_name(head.decode(encoding_of(head), "replace"))
     if re.search(r"file_names?\b", text) and os.path.basename(table).startswith("metadata."):
         return True
     rows = [re.split(r'[,;\t|"/\\]', line) for line in text.splitlines()]

@@ -3,7 +3,6 @@
 Readers report whatever they do not pack with `leave_out`, so that the summary can list it.
 """
 
-import importlib
 import os
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -22,7 +21,6 @@ from hpc_dl.data.packed.manifest import Column
 from hpc_dl.data.packed.tar import Sample
 from hpc_dl.data.packing.options import PackOptions
 from hpc_dl.data.sampling.order import permutation
-from hpc_dl.errors import MissingComponentError
 
 T = TypeVar("T")
 #: Size and time of the last change; a file that is missing has (0, 0).
@@ -177,27 +175,3 @@ def recording() -> Iterator[Iterable[Omission]]:
         yield recorded.keys()
     finally:
         _recorded.reset(token)
-
-
-# --- optional libraries -----------------------------------------------------------------
-
-
-def require(module: str, files: str, extra: str, alternative: str = "") -> Any:
-    """Import and return a module.
-
-    Args:
-        module: Its name.
-        files: What it reads, such as ``"HDF5 files"``.
-        extra: The extra of hpc_dl that installs it.
-        alternative: Appended to the error message.
-
-    Raises:
-        MissingComponentError: It is not installed.
-    """
-    try:
-        return importlib.import_module(module)
-    except ImportError as error:
-        raise MissingComponentError(
-            f"{files} are read by the package {module.partition('.')[0]}, which is not installed; "
-            f"run `pip install 'hpc_dl[{extra}]'`{alternative}"
-        ) from error

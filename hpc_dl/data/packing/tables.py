@@ -38,7 +38,7 @@ from hpc_dl.data.packing.columns import (
     text_column,
 )
 from hpc_dl.data.packing.conversations import Conversations
-from hpc_dl.data.packing.formats import TABLE_FORMATS, format_of
+from hpc_dl.data.packing.formats import TABLE_FORMATS
 from hpc_dl.data.packing.media import IMAGE, Medium, ending_of, is_media, medium_of
 from hpc_dl.data.packing.options import PackOptions, named_types
 from hpc_dl.data.packing.readers.text import pack_tokenizer, with_chat_template
@@ -63,6 +63,7 @@ from hpc_dl.data.packing.splits import (
     split_of,
     split_order,
 )
+from hpc_dl.data.packing.table_names import table_name
 from hpc_dl.data.packing.values import (
     BrokenSampleError,
     choose_pixels,
@@ -72,7 +73,7 @@ from hpc_dl.data.packing.values import (
 )
 from hpc_dl.data.packing.workers import Report, Workers
 from hpc_dl.data.text.chat import chat_encoder
-from hpc_dl.data.text.schema import Schema, find_schema, has_conversations
+from hpc_dl.data.text.schema import LOSS_FLAGS, Schema, find_schema, has_conversations
 from hpc_dl.errors import DataError
 
 log = logging.getLogger("hpc_dl")
@@ -376,6 +377,33 @@ class Table(NamedTuple):
     details: Mapping[str, Any] = {}
     """Entries for the manifest."""
 
+    def values(self, name: str) -> Collection[Any]:
+        """Return the distinct values of a column, or more than `MOST_CLASSES` of them."""
+        return self.values_of(name) if self.values_of else _values(self.rows(name), name)
+
+    def rows(self, name: str) -> Iterator[Row]:
+        """Yield all rows, with at least this column."""
+        for chunk in self.chunks:
+            yield from chunk.read([name])
+
+
+class NamedRows(NamedTuple):
+    """Reads the rows of a chunk, with the name of its table as a further column."""
+
+    read: ChunkRows
+    column: str
+    name: str
+
+    def __call__(self, names: Sequence[str], /) -> Iterator[Row]:
+        """Yield the rows with at least these columns."""
+        stored = [name for name in names if name != self.column]
+        with closing(self.read(stored)) as rows:  # type: ignore[type-var]
+            for row in rows:
+                if isinstance(row.values, Skipped) or self.column not in names:
+                    yield row
+                else:
+                    yield row._replace(values={**row.values, self.column: self.name})
+
 
 class SplitColumn(NamedTuple):
     """A column that assigns each row to a split."""
@@ -468,13 +496,16 @@ def table_source(
     options = spelled
     named = named_types([*options.column, *options.label])
     split_column, chunk_splits = _split_column(table, options, workers or Workers())
-    found = dict(table.found)
-    if split_column is not None and split_column.name not in named and len(found) > 1:
-        del found[split_column.name]
+    defaults = _default_splits(source, table, options, split_column, chunk_splits)
+    stored = dict(table.found)
+    if split_column is not None and split_column.name not in named and len(stored) > 1:
+        del stored[split_column.name]
+    table, added = _with_table_names(source, table, defaults, options)
+    found = stored | added
     listed_rows = []
     if references:
         listed_rows = _resolve(table, references, index)
-        options = _with_label(found, references, options, table.chunks[0].path)
+        options = _with_label(stored, references, options, table.chunks[0].path)
         for reference in references:
             found = reference.columns(found)
         resolved = [row for rows in listed_rows for row in rows]
@@ -484,15 +515,12 @@ def table_source(
             options = choose_pixels([f for row in resolved for f in _files(row, images)], options)
         table = table._replace(values_of=lambda name: _values(resolved, name))
     rows = _rows(table, found, references, options)
-    defaults = _default_splits(source, table, options, split_column, chunk_splits)
     if references:
         keys = {key for reference in references for key in reference.keys}
         keys &= {field.source for field in rows.fields}
         splits = _row_splits(source, table, listed_rows, defaults, split_column, keys, options)
         parts = [part for split, own in splits.items() for part in _parts(split, own, keys, rows)]
     else:
-        if split_column is None and not options.split:
-            _warn_of_different_tables(table, defaults)
         parts = _chunk_parts(table, defaults, split_column, chunk_splits, rows)
     made = rows.source(sorted(parts, key=lambda part: split_order(part.split)))
     classes = {k: v for k, v in table.details.get("classes", {}).items() if k in found}
@@ -528,6 +556,7 @@ def table_schema(table: Table, found: Mapping[str, Found], options: PackOptions)
     """Return the columns to train a language model on, among those in ``found``.
 
     Raises:
+        DataError: Another column asks to leave rows out of the loss.
         OptionError: They are not certain.
     """
 
@@ -537,7 +566,41 @@ def table_schema(table: Table, found: Mapping[str, Found], options: PackOptions)
             return next((values[name] for values in valid if values.get(name) is not None), None)
 
     types = {name: each.type for name, each in found.items()}
-    return find_schema(table.chunks[0].path, types, first, options)
+    schema = find_schema(table.chunks[0].path, types, first, options)
+    for name in LOSS_FLAGS:
+        if name in found and name not in schema.columns:
+            _refuse_loss_flags(table, name)
+    return schema
+
+
+def _refuse_loss_flags(table: Table, name: str) -> None:
+    """Refuse a column of flags that excludes a row, since all rows would be trained on."""
+    excluded = None
+    for row in table.rows(name):
+        if isinstance(row.values, Skipped) or _is_empty(row.values, name):
+            continue
+        value = str(row.values[name]).strip().lower()  # Conversations in CSV files are all text.
+        if value in ("0", "0.0", "false"):
+            excluded = excluded or row
+        elif value not in ("1", "1.0", "true"):  # It may be any quantity, such as a body weight.
+            log.warning("the column %r of %s is ignored, so all rows count equally", name, row.path)
+            return
+    if excluded is not None:
+        raise DataError(
+            f"{excluded.path}, row {excluded.number}: the column {name!r} excludes this row from "
+            "the loss, but all rows are trained on; remove such rows, or rename the column if it "
+            "means something else"
+        )
+
+
+def splits_in(table: Table) -> set[str]:
+    """Return the splits that a table specifies, by the keys of its rows or in a column."""
+    splits = {chunk.split for chunk in table.chunks if chunk.split}
+    for name in table.found:
+        if name.strip().lower() in _SPLIT_COLUMNS:
+            for chunk in table.chunks:
+                splits |= _scan_splits((chunk, name), lambda done: None)
+    return splits
 
 
 def _is_corpus(columns: Mapping[str, Column], options: PackOptions) -> bool:
@@ -581,12 +644,9 @@ def _rows(
             leave_out("column", name, "not selected by --column or --label", expected=True)
         elif joined not in (None, name):
             leave_out("column", name, f"only the column {joined} is tokenized")
-    values_of = table.values_of or (
-        lambda name: _values((row for chunk in table.chunks for row in chunk.read([name])), name)
-    )
     fields = [
         _with_ending(field, files[field.source].ending) if field.source in files else field
-        for field in make_fields(found, columns, values_of, options)
+        for field in make_fields(found, columns, table.values, options)
     ]
     others = [name for name in columns if name not in files]
     if references and others and not any(field.column.label for field in fields):
@@ -715,20 +775,38 @@ def _default_splits(
     return [options.split or chunk.split or splits[chunk.path] for chunk in table.chunks]
 
 
-def _warn_of_different_tables(table: Table, splits: Sequence[str]) -> None:
-    """Warn if the files of a split are not numbered shards, as their names may be labels."""
-    names: dict[str, dict[str, str]] = {}
-    for chunk, split in zip(table.chunks, splits, strict=True):
-        if format_of(chunk.path) in TABLE_FORMATS:
-            name = os.path.basename(chunk.path)
-            names.setdefault(split, {}).setdefault(re.split(r"[-_]?[\d.]", name)[0], name)
-    for split, own in names.items():
-        if len(own) > 1:
-            log.warning(
-                "%s are concatenated in the split %s, and the file names are not stored; if they "
-                "are classes or subsets, add a column that says so, or pack the files separately",
-                *(shortened(list(own.values())), split),
-            )
+def _with_table_names(
+    source: Path, table: Table, splits: Sequence[str], options: PackOptions
+) -> tuple[Table, dict[str, Found]]:
+    """Add a column with the name of each row's file, if a split has several; it may be the class.
+
+    Returns:
+        The table, and the column that was added, if any.
+    """
+    column = "table"
+    while column in table.found:
+        column += "_"
+    is_selected = column in named_types([*options.column, *options.label])
+    # Tokenized rows are usually joined, and a further column would make their schema ambiguous.
+    if options.format not in TABLE_FORMATS or (options.tokenizer and not is_selected):
+        return table, {}
+    pairs = list(zip(table.chunks, splits, strict=True))
+    root = source if source.is_dir() else source.parent
+    names = [table_name(root, chunk.path) or split for chunk, split in pairs]
+    if len({*zip(names, splits, strict=True)}) == len({*splits}):
+        return table, {}
+    if not options.column and not is_selected:
+        log.info("the column %s has the name of each row's file; --label can select it", column)
+    added = {column: Found("class")}
+    chunks = [
+        chunk._replace(read=NamedRows(chunk.read, column, name))
+        for chunk, name in zip(table.chunks, names, strict=True)
+    ]
+
+    def values_of(name: str) -> Collection[Any]:
+        return set(names) if name == column else table.values(name)
+
+    return Table({**table.found, **added}, chunks, values_of, table.details), added
 
 
 def _chunk_parts(

@@ -17,11 +17,12 @@ from typing import IO, TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
+from hpc_dl.core.lazy import require
 from hpc_dl.data.image_decoding import DAMAGED, ORIENTATION, decode_image_file, require_pillow
 from hpc_dl.data.listing import ENDINGS
 from hpc_dl.data.packed.manifest import Column
 from hpc_dl.data.packing.options import PackOptions
-from hpc_dl.data.packing.source import leave_out, require
+from hpc_dl.data.packing.source import leave_out
 from hpc_dl.errors import DataError
 
 if TYPE_CHECKING:
@@ -322,7 +323,12 @@ def choose_pixels(paths: Sequence[str], options: PackOptions) -> PackOptions:
     for path in tiffs[:: max(1, len(tiffs) // _SAMPLED)]:
         with suppress(OSError), open(path, "rb") as file:  # packing it reports the error
             if is_tiff(file.read(4)) and (what := _beyond_rgb(file)):
-                require("tifffile", f"TIFF files with {what}", "tiff", ", or pass --pixels rgb")
+                require(
+                    "tifffile",
+                    f"reading TIFF files with {what}",
+                    "hpc_dl[tiff]",
+                    ", or pass --pixels rgb",
+                )
                 log.info(
                     "%s has %s, so the images are stored as arrays of their own type and shape; "
                     "--pixels rgb decodes them to 8-bit RGB instead",
@@ -416,7 +422,7 @@ def check_size(image: "Image.Image", limit: int) -> None:
 
 
 def _tiff_pixels(content: bytes, where: str, limit: int) -> tuple[NDArray[Any], tuple[int, int]]:
-    tifffile = require("tifffile", "TIFF files with --pixels raw", "tiff")
+    tifffile = require("tifffile", "reading TIFF files with --pixels raw", "hpc_dl[tiff]")
     try:
         with tifffile.TiffFile(io.BytesIO(content)) as file:
             first = file.series[0]
@@ -432,6 +438,6 @@ def _tiff_pixels(content: bytes, where: str, limit: int) -> tuple[NDArray[Any], 
         raise
     except Exception as error:  # each codec has its own error class
         if "imagecodecs" in str(error):
-            require("imagecodecs", "Compressed TIFF files", "tiff")
+            require("imagecodecs", "reading compressed TIFF files", "hpc_dl[tiff]")
         raise ValueError(str(error) or repr(error)) from error
     return np.stack(arrays) if len(arrays) > 1 else arrays[0], (width, height)

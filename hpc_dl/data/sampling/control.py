@@ -1,7 +1,8 @@
 """The interface through which ``hvd.DataLoader`` drives a `ShardedSampler`."""
 
-from collections.abc import Callable, Generator, Iterable
+from collections.abc import Callable, Generator, Iterable, Iterator
 from dataclasses import replace
+from itertools import accumulate
 from typing import TypeVar
 
 from hpc_dl.data.sampling.batch_split import Division
@@ -56,10 +57,10 @@ class SamplerControl:
         """The position. Unlike ``sampler.epoch``, it is not noted as the script's question."""
         return self.sampler._position
 
-    @property
-    def place(self) -> int:
-        """The place of the next global batch in the order of its epoch."""
-        return int(self.sampler._next_span().start)
+    def places(self) -> Iterator[int]:
+        """Return the place of each remaining global batch in its epoch, unless under a budget."""
+        first = int(self.sampler._next_span().start)
+        return map(int, accumulate(self.division.lengths(self.sampler._left), initial=first))
 
     @property
     def has_costs(self) -> bool:
@@ -70,17 +71,25 @@ class SamplerControl:
         """Run the loop of ``sampler.count``, without its message about a restored epoch."""
         return self.sampler._count(batches, explains=False)
 
-    def set_remainder(self, remainder: Remainder, drop_last: bool) -> None:
+    def set_remainder(self, remainder: Remainder | None, drop_last: bool) -> None:
         """Choose how epochs end. Unlike ``draws``, ``drop_last`` follows the world size."""
         if drop_last and self.division.has_budget:
             raise OptionError("drop_last=True does not apply to the batches of a budget; omit it")
         remainder = "drop" if drop_last else remainder
         self.sampler._division = replace(self.division, remainder=remainder, drops_last=drop_last)
+        self.sampler._set_spreading(True)
+        self.sampler._has_loader = True
+
+    def refuse_padding(self) -> None:
+        """Raise ``OptionError`` if the default remainder would have to repeat samples."""
+        self.sampler._refuse_padding()
 
     def set_seed(self, seed: int) -> None:
         """Adopt the seed of a state that is about to be loaded."""
         sampler = self.sampler
+        identity = {**self.order.identity, "seed": seed}
         sampler._order = replace(self.order, seed=seed)
+        vars(self.order)["identity"] = identity  # The weights may have been edited in place since.
         sampler._full_steps = None, 0
         if sampler._block_order is not None:
             sampler._block_order = BlockOrder(self.order, sampler._block_order.blocks)

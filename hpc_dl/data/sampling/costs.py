@@ -184,11 +184,12 @@ class Dealer:
         samples = self.length(order, first)
         return DealtStep(samples, self.part(run_of(order, first, samples), self.division.rank))
 
-    def length(self, order: Indices, first: int) -> int:
+    def length(self, order: Samples, first: int) -> int:
         """Return the length of the global batch that begins at ``first``; 0 ends the epoch."""
-        size, left = self.division.size, self.division.shared(len(order) - first)
         if self.budget is None:
-            return min(self.division.per_step, left)
+            return next(self.division.lengths(len(order) - first), 0)
+        size = self.division.size
+        left = self.division.shared(len(order) - first)
         if left <= size:
             return left
         costs = self._affordable(order[first:], size * self.budget)
@@ -226,7 +227,7 @@ class Dealer:
             for group in self._groups
         )
 
-    def spans(self, order: Indices, first: int) -> Iterator[tuple[int, int]]:
+    def spans(self, order: Samples, first: int) -> Iterator[tuple[int, int]]:
         """Yield the start and the length of each global batch from ``first`` on."""
         while samples := self.length(order, first):
             yield first, samples
@@ -238,6 +239,28 @@ def run_of(order: Samples, first: int, samples: int) -> Indices:
     if first + samples <= len(order):
         return order[first : first + samples]
     return order[np.arange(first, first + samples) % len(order)]
+
+
+def untrained(
+    split: Division | Dealer,
+    size: int,
+    order: Samples,
+    first: int,
+    done: int,
+    lost: Mapping[int, int],
+) -> Iterator[Indices]:
+    """Yield the samples from ``first`` on that none of ``size`` ranks has trained on.
+
+    Args:
+        done: The position that the surviving ranks have reached.
+        lost: The number of steps that each failed rank has taken since ``first``.
+    """
+    for step, (start, samples) in enumerate(split.spans(order, first)):
+        is_missing = np.full(size, start >= done)
+        is_missing[list(lost)] = [taken <= step for taken in lost.values()]
+        if is_missing.any():
+            batch = run_of(order, start, samples)
+            yield batch[is_missing[split.ranks(batch)]]
 
 
 class DealtEpoch:
@@ -282,22 +305,6 @@ class DealtEpoch:
                 return len(starts) - at
         self._plans.append([start for start, _ in self.dealer.spans(self.order, first)])
         return len(self._plans[-1])
-
-    def untrained(self, first: int, done: int, lost: Mapping[int, int]) -> list[Indices]:
-        """Return the samples from ``first`` on that no rank has trained on.
-
-        Args:
-            done: The position that the surviving ranks have reached.
-            lost: The number of steps that each failed rank has taken since ``first``.
-        """
-        left = []
-        for step, (start, samples) in enumerate(self.dealer.spans(self.order, first)):
-            is_missing = np.full(self.dealer.division.size, start >= done)
-            is_missing[list(lost)] = [taken <= step for taken in lost.values()]
-            if is_missing.any():
-                batch = run_of(self.order, start, samples)
-                left.append(batch[is_missing[self.dealer.ranks(batch)]])
-        return left
 
     @cached_property
     def own_samples(self) -> int:

@@ -64,7 +64,8 @@ def shard_indices(
     """Return the sample indices of one rank for one epoch, in training order.
 
     A single global order is dealt round-robin. At any point the ranks have therefore consumed a
-    prefix of it, and the contents of a global batch do not depend on the world size.
+    prefix of it, and the contents of a global batch do not depend on the world size. To keep the
+    neighbors of the order in one batch, use ``ShardedSampler``.
 
     Args:
         n: Number of samples.
@@ -88,10 +89,11 @@ def shard_indices(
     """
     check_shard("shard_indices", n, rank, size, remainder)
     order = permutation(n, seed, epoch) if shuffle else np.arange(n, dtype=np.int64)
-    return take_shard(order, rank, size, remainder)
+    # With "pad" the indices pass the end, where the order begins again.
+    return order[np.arange(rank, count_shared(n, size, remainder), size) % max(n, 1)]
 
 
-def check_shard(caller: str, n: int, rank: int, size: int, remainder: Remainder) -> None:
+def check_shard(caller: str, n: int, rank: int, size: int, remainder: Remainder | None) -> None:
     """Check the arguments that `shard_indices` and ``ShardedSampler`` share.
 
     Raises:
@@ -101,7 +103,7 @@ def check_shard(caller: str, n: int, rank: int, size: int, remainder: Remainder)
         raise OptionError(
             f"{caller}(n={n}, rank={rank}, size={size}): expected n >= 0 and 0 <= rank < size"
         )
-    if remainder not in get_args(Remainder):
+    if remainder is not None and remainder not in get_args(Remainder):
         raise OptionError.unknown("remainder", remainder, get_args(Remainder))
 
 
@@ -110,15 +112,6 @@ def count_shared(left: int, size: int, remainder: Remainder) -> int:
     if remainder == "drop":
         return left - left % size
     return left + -left % size if remainder == "pad" else left
-
-
-def take_shard(
-    order: Samples, rank: int, size: int, remainder: Remainder, start: int = 0
-) -> NDArray[np.int64]:
-    """Return a rank's samples of an order that is distributed round-robin from ``start`` on."""
-    end = start + count_shared(len(order) - start, size, remainder)
-    # With "pad" the indices pass the end, where the order begins again.
-    return order[np.arange(start + rank, end, size) % max(len(order), 1)]
 
 
 def permutation(n: int, seed: int, epoch: int = 0) -> NDArray[np.int64]:

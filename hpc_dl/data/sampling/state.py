@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpc_dl.data.images import Indices
+from hpc_dl.data.sampling.batch_split import Division
 from hpc_dl.data.sampling.costs import Dealer, run_of
 from hpc_dl.data.sampling.order import Samples
 from hpc_dl.errors import OptionError
@@ -88,17 +89,15 @@ class CountedStep(NamedTuple):
     samples: int
     members: tuple[int, ...]
     """The member numbers of the ranks in the step."""
-    dealer: Dealer | None = None
-    """With ``costs``, what has dealt the samples to these ranks."""
+    split: Division | Dealer
+    """What has divided the samples among these ranks."""
 
     def of(self, members: Collection[int], order: Samples) -> Indices:
         """Return the samples of some members, given those of the segment."""
         every = order[self.start : self.start + self.samples]
         ranks = [rank for rank, member in enumerate(self.members) if member in members]
-        if self.dealer is not None:
-            dealt = self.dealer.ranks(run_of(order, self.start, self.samples))
-            return every[np.isin(dealt[: len(every)], ranks)]
-        return np.concatenate([NO_SAMPLES, *(every[rank :: len(self.members)] for rank in ranks)])
+        owners = self.split.ranks(run_of(order, self.start, self.samples))
+        return every[np.isin(owners[: len(every)], ranks)]  # Padding does not return.
 
 
 class SamplerState(NamedTuple):

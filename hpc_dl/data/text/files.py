@@ -10,6 +10,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from hpc_dl.core.text_encoding import PASS_ENCODING, encoding_of
 from hpc_dl.data.compression import open_stream
 from hpc_dl.errors import DataError
 
@@ -26,14 +27,6 @@ JSON_LINES = (
     *(".json" + last for last in COMPRESSED),
 )
 _JSON_START = re.compile(r'\s*(\[\s*)?\{\s*"[^"\n]*"\s*:')
-#: Encodings by byte order mark. UTF-32 comes first, because its mark starts with UTF-16's.
-MARKS = {
-    codecs.BOM_UTF8: "utf-8-sig",
-    codecs.BOM_UTF32_LE: "utf-32",
-    codecs.BOM_UTF32_BE: "utf-32",
-    codecs.BOM_UTF16_LE: "utf-16",
-    codecs.BOM_UTF16_BE: "utf-16",
-}
 #: Encodings in which the byte 10 is always the end of a line, and nothing depends on earlier lines.
 _DIVISIBLE = ("utf-8", "ascii", "iso8859", "cp125")
 _CHUNK = 1 << 20
@@ -112,7 +105,7 @@ def is_json_lines(path: Path) -> bool:
 def starts_like_json(path: Path, encoding: str = "utf-8") -> bool:
     """Return whether a file starts with a JSON object, or with a list of them."""
     begin = _begin(path)
-    return bool(_JSON_START.match(begin.decode(marked_encoding(begin, encoding), "replace")))
+    return bool(_JSON_START.match(begin.decode(encoding_of(begin, encoding), "replace")))
 
 
 def wrong_encoding(path: Path, encoding: str, error: UnicodeDecodeError, line: int) -> DataError:
@@ -121,14 +114,8 @@ def wrong_encoding(path: Path, encoding: str, error: UnicodeDecodeError, line: i
     after = error.object[: error.start].count(b"\n")
     return DataError(
         f"{path} is not valid {encoding}: near line {line + after} it has the bytes "
-        f"{wrong.hex(' ')}. Specify its encoding, such as --encoding cp1252 for old Windows "
-        f"files, or convert it: iconv -f CP1252 -t UTF-8 {path.name} > new.txt"
+        f"{wrong.hex(' ')}; {PASS_ENCODING}"
     )
-
-
-def marked_encoding(begin: bytes, otherwise: str) -> str:
-    """Return the encoding that a file's byte order mark specifies, or ``otherwise``."""
-    return next((name for mark, name in MARKS.items() if begin.startswith(mark)), otherwise)
 
 
 def printable(text: str) -> str:
@@ -155,7 +142,7 @@ def _begin(path: Path) -> bytes:
 
 
 def _encoding(path: Path, otherwise: str) -> str:
-    return marked_encoding(_begin(path), otherwise)
+    return encoding_of(_begin(path), otherwise)
 
 
 def _is_binary(path: Path, encoding: str) -> bool:
@@ -196,7 +183,7 @@ def spans_of(path: str, encoding: str, size: int) -> Iterator[Span]:
         DataError: It cannot be read.
     """
     with open_stream(path) as (file, _):
-        encoding = marked_encoding(file.read(4), encoding)
+        encoding = encoding_of(file.read(4), encoding)
         total, begin = os.path.getsize(path), 0
         plain = isinstance(file, io.BufferedReader)
         while begin < total:

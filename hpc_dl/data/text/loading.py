@@ -23,7 +23,7 @@ from hpc_dl.core.hub import tokenizer_files
 from hpc_dl.core.launcher_env import real_path
 from hpc_dl.core.retries import retry
 from hpc_dl.data.images import Batch, Indices
-from hpc_dl.data.listing import TEST, shortened
+from hpc_dl.data.listing import shortened
 from hpc_dl.data.packing.conversations import Conversations
 from hpc_dl.data.packing.formats import FILE_ENDINGS, is_documentation, text_format
 from hpc_dl.data.packing.options import PackOptions
@@ -33,11 +33,12 @@ from hpc_dl.data.packing.readers.json_lines import parse_line, read_json
 from hpc_dl.data.packing.readers.parquet import read_parquet
 from hpc_dl.data.packing.rows import Row, as_text
 from hpc_dl.data.packing.source import Skipped
-from hpc_dl.data.packing.tables import Table, table_schema
+from hpc_dl.data.packing.splits import split_of
+from hpc_dl.data.packing.tables import Table, splits_in, table_schema
 from hpc_dl.data.packing.workers import Workers
 from hpc_dl.data.text.chat import Example, chat_encoder
 from hpc_dl.data.text.files import find_texts, is_json_lines, read_span, read_text, whole_file
-from hpc_dl.data.text.schema import LOSS_FLAGS, Schema
+from hpc_dl.data.text.schema import Schema
 from hpc_dl.data.text.sequences import GROUP, as_batch, best_fit, join, truncated
 from hpc_dl.data.text.tokens import MOST_TESTED, TEST_PART, Corpus, Tokenizer, Tokens, tokenize
 from hpc_dl.errors import DataError, OptionError
@@ -138,9 +139,18 @@ def find_text_files(given: Sequence[Path], options: PackOptions) -> list[Path]:
     """Return the text files and tables among some files and directories; see `find_texts`.
 
     In a directory with tables, files such as README.md describe the data and are skipped.
+
+    Raises:
+        DataError: A directory is divided into splits, all of which would be trained on.
     """
     files = find_texts(given, options.encoding, (*FILE_ENDINGS["parquet"], *FILE_ENDINGS["arrow"]))
     data = [file for file in files if file in given or not is_documentation(str(file))]
+    for folder in filter(Path.is_dir, given):
+        splits = {f: split_of(folder, str(f)) for f in data if f.is_relative_to(folder)}
+        # Among other files, a name such as test_parser.py proves nothing.
+        if None not in splits.values() and {*splits.values()} > {"train"}:
+            file = next(file for file, split in splits.items() if split != "train")
+            raise _held_out(f"{file} is the split {splits[file]}", "pass the files to train on")
     if data and len(data) < len(files) and all(text_format(f, options) != "text" for f in data):
         log.warning("skipped %s", shortened([str(f) for f in sorted({*files} - {*data})]))
         return data
@@ -195,6 +205,7 @@ class TextLoader:
         self._skip_broken, self._broken = skip_broken, list[str]()
         self._formats = {} if options.legacy_tokens else {f: text_format(f, options) for f in files}
         self._tables: dict[Path, tuple[Table, Schema]] = {}
+        self._splits: set[str] = set()
         self._has_tables = any(format != "text" for format in self._formats.values())
         if self._formats and not self._has_tables:
             options.check_documents(str(files[0]))
@@ -257,19 +268,9 @@ class TextLoader:
             if not table.chunks:
                 raise DataError(f"{file} has no rows; remove it")
             self._tables[file] = table, table_schema(table, table.found, self._options)
-            if "split" in table.found or any(chunk.split in TEST for chunk in table.chunks):
-                log.warning(
-                    "all splits in %s are used for training; `hpc-dl data pack` keeps them apart",
-                    file,
-                )
-            for name in LOSS_FLAGS:
-                if name in table.found and name not in self._tables[file][1].columns:
-                    log.warning(
-                        "the column %r of %s is ignored, so all rows count equally; remove the "
-                        "rows that should not be trained on",
-                        name,
-                        file,
-                    )
+            self._splits |= splits_in(table)
+            if "train" in self._splits and (held_out := self._splits & {"val", "test"}):
+                raise _held_out(f"{file} has rows of the split {min(held_out)}", "remove them")
         return self._tables[file]
 
     def _rows(self, file: Path) -> Iterator[Row]:
@@ -394,6 +395,13 @@ class TextLoader:
         ]
         key = repr((self._tokenizer.name, self._options.encoding, known, *facts))
         return self._cache / (hashlib.sha256(key.encode()).hexdigest()[:16] + suffix)
+
+
+def _held_out(problem: str, remedy: str) -> DataError:
+    return DataError(
+        f"{problem}, which would be trained on like the split train; {remedy}, or use `hpc-dl "
+        "data pack`, which keeps splits apart"
+    )
 
 
 def _legacy_documents(path: Path, encoding: str) -> Iterator[Iterable[str]]:

@@ -11,9 +11,10 @@ from typing import Any, NamedTuple, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
+from hpc_dl.core.lazy import require
 from hpc_dl.data.images import Batch, Images, Indices
 from hpc_dl.data.sampling.order import Purpose, random_bits
-from hpc_dl.errors import DataError, MissingComponentError
+from hpc_dl.errors import DataError
 
 Tokens = NDArray[Any]
 TOKENIZER_FILE = "tokenizer.json"
@@ -79,16 +80,10 @@ class TokenizerFile:
             MissingComponentError: ``tokenizers`` is not installed.
             DataError: The file cannot be read.
         """
-        try:
-            from tokenizers import Tokenizer
-        except ImportError as error:
-            raise MissingComponentError(
-                "a pretrained tokenizer needs the package tokenizers, which is not installed; "
-                "run `pip install 'hpc_dl[transformers]'`"
-            ) from error
+        tokenizers = require("tokenizers", "a pretrained tokenizer", "hpc_dl[transformers]")
         try:
             content = path.read_text(encoding="utf-8")
-            self._tokenizer: Any = Tokenizer.from_str(content)
+            self._tokenizer: Any = tokenizers.Tokenizer.from_str(content)
         except Exception as error:  # its errors have no class of their own
             raise DataError(f"{path}: cannot be read as a tokenizer ({error})") from error
         self._tokenizer.no_truncation()

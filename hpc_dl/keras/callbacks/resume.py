@@ -40,8 +40,8 @@ from hpc_dl.checkpoint.parts.on_keras import (
     sync_variables,
 )
 from hpc_dl.checkpoint.rehearsal import current_rehearsal
-from hpc_dl.checkpoint.script_checks.stages import forget_trial
 from hpc_dl.comm import Op
+from hpc_dl.core.experiment import FIT, Start, describe_refusal
 from hpc_dl.core.keras_api import inner_optimizer, is_keras2, keras_of, optimizer_variables
 from hpc_dl.core.omissions import warn_of_omission
 from hpc_dl.core.stopping.children import protect_children
@@ -139,8 +139,6 @@ class ResumableFit:
             # A fork of TensorFlow can deadlock before it runs any Python, and so ignore the SIGTERM
             # of its pool once the checkpointer handles that signal. Protected workers get SIGKILL.
             protect_children()
-        # Each completed fit has a folder of its own, so only a retry can find this one in use.
-        forget_trial(self._folder)
         self._checkpoint = Checkpointer(self._folder, **options)
         self._initial_states: States | None = None
         """The attributes of the callbacks before the first attempt, if there may be rollbacks."""
@@ -209,7 +207,6 @@ class ResumableFit:
         model, progress = self._model, fit_progress(self._model)
         progress.running, progress.is_restored = lambda: None, False
         progress.state = progress.rank_state = None
-        progress.has_reported_edit = False
         if not is_keras2(model):
             model._initial_epoch = None
         if self._skipped is not None:
@@ -259,6 +256,7 @@ class ResumableFit:
         is_needed = self._states.has_custom_setup and self._setup is None
         initial_values = _read_variables(model) if is_needed else []
         step = checkpoint.restore()
+        checkpoint._check_experiment()  # A finished `fit` would return another script's result.
         if fit_progress(model).is_restored:
             self._generators = generators().rank_state()
             generators().load_rank_states([initial_generators], 0, 1)
@@ -551,10 +549,10 @@ class ResumableFit:
     def _check_identity(self, is_training: bool) -> bool:
         """Compare this fit with the saved one, and return whether all ranks have replayed exactly.
 
-        A script cannot have skipped a fit that was interrupted, so that one is always resumed.
+        A script cannot have skipped a fit that was interrupted, so a restart always resumes that.
 
         Raises:
-            CheckpointError: The saved fit has finished, and may have been another one.
+            CheckpointError: The saved fit may have been another one.
         """
         saved, position, change = self._saved, self._position, self._changed_setting()
         is_same_data = self._data.is_exact
@@ -579,12 +577,16 @@ class ResumableFit:
         )
         change = change or "the settings of another rank have changed"
         was_finished = not is_training or position.epoch >= saved.get("epochs", np.inf)
-        if not is_unchanged and was_finished:
-            raise CheckpointError(
-                f"{self._folder} holds the result of another fit(): {change}. If the script skips "
-                f"finished folds, trials or stages, {_OWN_DIRECTORY}. To train further with other "
-                "settings, call fit() as before, and then once more"
+        decision = self._checkpoint._decision
+        # A script that skips finished work arrives at an earlier fit's result in any kind of start.
+        is_restart = decision.start == Start.RESTART and not was_finished
+        is_explained = is_training and (is_restart or decision.start == Start.ACCEPTED)
+        if not (is_unchanged or is_explained or decision.accepts(FIT)):
+            details = (
+                f"In this fit(), {change}. If the script skips finished folds, trials or stages, "
+                f"{_OWN_DIRECTORY}."
             )
+            raise CheckpointError(describe_refusal(self._folder, [FIT], details))
         if not (is_certain or is_excused):
             raise CheckpointError(
                 f"{self._folder} holds the result of a fit() on other data. If the script skips "
@@ -592,12 +594,10 @@ class ResumableFit:
                 "and its data is not seeded, pass replay_batches=False to accept that result"
             )
         if not is_unchanged:
-            fit_progress(self._model).has_reported_edit = True
             warn_of_omission(
                 "overridden",
-                f"this fit() differs from the one that it resumes: {change}. The weights and the "
-                f"learning rate are those of {self._folder}; if that is not meant, "
-                f"{_OWN_DIRECTORY}",
+                f"this fit() differs from the one that it resumes: {change}. It continues from "
+                f"the weights in {self._folder}; if that is not meant, {_OWN_DIRECTORY}",
                 _rank(),
             )
         if not (is_training or is_excused or (is_same_data and is_same_start)):

@@ -5,7 +5,6 @@ as ``node[01-04,07]``. A host without a number has one slot, and the slots of a 
 up.
 """
 
-import codecs
 import io
 import os
 import re
@@ -14,6 +13,7 @@ from pathlib import Path
 
 from hpc_dl.core.files import read_bounded
 from hpc_dl.core.framework_variables import MAX_HOSTS, expand_hosts, host_patterns
+from hpc_dl.core.text_encoding import encoding_of
 from hpc_dl.errors import OptionError
 
 #: The limits of a host file and of one line. They leave room for a line per core of any cluster.
@@ -69,9 +69,8 @@ def read_hostfile(path: Path) -> dict[str, int]:
         content = read_bounded(path, _LARGEST_FILE)
     except OSError as error:
         raise OptionError(f"cannot read the host file {path}: {error.strerror}") from error
-    is_utf16 = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     # Host names are ASCII, so the encoding of comments does not matter.
-    text = io.TextIOWrapper(io.BytesIO(content), "utf-16" if is_utf16 else "utf-8-sig", "replace")
+    text = io.TextIOWrapper(io.BytesIO(content), encoding_of(content), "replace")
     lines = iter(lambda: text.readline(_LONGEST_LINE + 1), "")
     hosts = _parse_lines((f"{path}, line {n}: ", line) for n, line in enumerate(lines, 1))
     if not any(hosts.values()):

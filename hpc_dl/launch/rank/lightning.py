@@ -35,7 +35,7 @@ def save_lightning_on_request() -> None:
     Under plain sbatch, Lightning answers SIGUSR1 by saving ``hpc_ckpt_N.ckpt``, which the next
     start loads. It does not install that handler if it finds torchrun's variables or another
     handler, as it does in a job from ``hpc-dl submit``. Its handler would also requeue the job,
-    even a cancelled one, so ours saves the same file and leaves the requeue to the supervisor.
+    even a cancelled one, so ours only saves, and leaves the requeue to the supervisor.
     """
     check_lightnings_checkpoints()
     _save_on_request.install()
@@ -95,6 +95,7 @@ def _note_ckpt_path(kind: Any) -> None:
 def _keep_runs_apart(kind: Any) -> None:
     """Mark each checkpoint with its run, and keep Lightning from finding those of other runs."""
     from hpc_dl.launch.rank import lightning_checkpoints as checkpoints
+    from hpc_dl.observe.identity import new_facts
 
     dump = kind.dump_checkpoint
     resume = kind.resume_start
@@ -102,16 +103,18 @@ def _keep_runs_apart(kind: Any) -> None:
 
     @functools.wraps(dump)
     def dump_checkpoint(connector: Any, *args: Any, **kwargs: Any) -> Any:
-        mark = {checkpoints.KEY: checkpoints.owner_facts(connector.trainer.is_global_zero)}
+        mark = {checkpoints.KEY: new_facts() if connector.trainer.is_global_zero else {}}
         return dump(connector, *args, **kwargs) | mark
 
     @functools.wraps(resume)
     def resume_start(connector: Any, *args: Any, **kwargs: Any) -> None:
         resume(connector, *args, **kwargs)
-        if connector._ckpt_path:
-            is_named = connector._user_managed or getattr(connector, "hpc_dl_is_named", True)
-            path, loaded = str(connector._ckpt_path), connector._loaded_checkpoint
-            checkpoints.check(path, loaded, is_named, connector.trainer.is_global_zero)
+        is_named = connector._user_managed or getattr(connector, "hpc_dl_is_named", True)
+        if connector._ckpt_path and not is_named:
+            trainer = connector.trainer
+            path = Path(connector._ckpt_path)
+            is_fit = trainer.state.fn == "fit"
+            checkpoints.check(path, connector._loaded_checkpoint, is_fit, trainer.is_global_zero)
 
     def hpc_resume_path(connector: Any) -> Any:
         if (folder := _local_root(connector.trainer)) is None:
@@ -263,7 +266,7 @@ class _RequeueSave:
         trainer.save_checkpoint(path)
         message = f"Lightning has saved {path} at step {trainer.global_step}"
         if trainer.is_global_zero:
-            hint = "later Slurm jobs in that directory may load it, so delete it to start over"
+            hint = "a later job of this experiment continues from it, so delete it to start over"
             print(f"hpc-dl: {message}; {hint}", file=sys.stderr, flush=True)
         stop_requests.note_final_save()
         raise Interrupted(message)
@@ -273,7 +276,7 @@ class _RequeueSave:
 
         Lightning would load them in every later ``test``, ``predict`` or ``fit`` in this directory.
         """
-        from hpc_dl.launch.rank.lightning_checkpoints import retire
+        from hpc_dl.launch.rank.lightning_checkpoints import is_for_requeue, retire
 
         trainer = self._trainer
         vars(trainer.fit_loop.epoch_loop).pop("on_advance_end", None)
@@ -282,7 +285,7 @@ class _RequeueSave:
             return
         if self.is_requested:  # A later `fit` must still stop.
             signal.raise_signal(signal.SIGUSR1)
-        has_loaded = "hpc_ckpt_" in str(trainer.ckpt_path)
+        has_loaded = is_for_requeue(str(trainer.ckpt_path))
         if STARTED_BEFORE not in os.environ and not has_loaded:
             return
         if trainer.is_global_zero and (folder := _local_root(trainer)) is not None:

@@ -38,8 +38,9 @@ SEARCH_INCOMPLETE = (
 )
 REPEATED = "the last two failures began there"
 #: New files that do not count as a save: logs, figures, and files that a `Checkpointer` writes
-#: before the manifest.
+#: before the manifest. No run resumes from a named checkpoint either.
 _NO_SAVE = re.compile(
+    r".*/_named/[^/]+/step-\d[^/]*/[^/]*|"
     r"(?!.*/manifest\.json$).*/((step-|lock\.)\d[^/]*/.*|room|log|events\.out\.[^/]*"
     r"|[^/]*\.(csv|err|jsonl?|log|out|pdf|png|pyc?|sbatch|toml|txt|ya?ml))"
 )

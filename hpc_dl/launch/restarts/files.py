@@ -1,9 +1,10 @@
 """Read the files of a run, any of which may be missing or damaged after a failure."""
 
-import json
 import os
 from contextlib import suppress
 from typing import Any, Dict, List
+
+from hpc_dl.core.json_lines import parse_lines, parse_object
 
 
 def read_text(path: str, offset: int = 0) -> str:
@@ -17,11 +18,7 @@ def read_text(path: str, offset: int = 0) -> str:
 
 def read_lines(path: str, offset: int = 0) -> List[Dict[str, Any]]:
     """Return the JSON objects in the lines of a file, without the damaged ones."""
-    found = []
-    for line in read_text(path, offset).split("\n"):
-        with suppress(ValueError, RecursionError):
-            found.append(json.loads(line))
-    return [value for value in found if isinstance(value, dict)]
+    return parse_lines(read_text(path, offset).split("\n"), parse_object)
 
 
 def file_size(path: str) -> int:

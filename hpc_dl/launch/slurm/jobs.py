@@ -5,6 +5,7 @@ import re
 from collections.abc import Iterable
 from dataclasses import dataclass
 
+from hpc_dl.core.slurm_durations import parse_duration
 from hpc_dl.errors import LaunchError, MissingComponentError, OptionError
 from hpc_dl.launch.slurm.programs import call
 
@@ -14,7 +15,7 @@ ENDED = (
     *("BOOT_FAIL", "DEADLINE", "PREEMPTED", "REVOKED"),
 )
 _FIELDS = re.compile(r"(?:^| )([A-Za-z/:]+)=")
-_CLOCK = re.compile(r"(?:(\d+)-)?(\d+)(?::(\d+))?(?::(\d+))?")
+
 _HELD_AT_LIMIT = (
     "held at the site's requeue limit, which only an administrator can release; run "
     "`hpc-dl cancel`, then `hpc-dl resume`"
@@ -223,18 +224,8 @@ def seconds(text: str) -> float:
     >>> seconds("1-02:00")
     93600.0
     """
-    if text.upper() in ("UNLIMITED", "INFINITE"):
-        return float("inf")
-    matched = _CLOCK.fullmatch(text)
-    if matched is not None:
-        days, *parts = matched.groups()
-        first, second, third = (int(part or 0) for part in parts)
-        if days is not None or parts[2] is not None:
-            total = ((int(days or 0) * 24 + first) * 60 + second) * 60 + third
-        else:
-            total = first * 60 + second
-        if total > 0:
-            return float(total)
+    if limit := parse_duration(text):
+        return limit
     raise OptionError(f"time {text!r}: expected HH:MM:SS or D-HH:MM:SS")
 
 

@@ -7,18 +7,28 @@ import importlib.metadata
 import json
 import os
 import platform
+import re
 import shlex
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from hpc_dl.core.files import replace_file
+from hpc_dl.core.json_lines import parse_object, read_log
 from hpc_dl.core.programs import git
-from hpc_dl.core.run_files import EXCLUDED, SLOW, record_or_summary, summary_of
+from hpc_dl.core.run_files import (
+    EXCLUDED,
+    HISTORY,
+    PRIVATE_HISTORY,
+    SLOW,
+    record_or_summary,
+    summary_of,
+)
+from hpc_dl.core.run_identity import OWN_SCRIPT as OWN_SCRIPT
 from hpc_dl.core.run_identity import SUBMIT as SUBMIT
 from hpc_dl.errors import DataError, OptionError
 from hpc_dl.launch.restarts.ending import Ending, read_ending
@@ -26,8 +36,6 @@ from hpc_dl.launch.restarts.ending import Ending, read_ending
 SCRIPT = "job.sbatch"
 LOG = "job.log"
 ENVIRONMENT = "environment.txt"
-#: The template in the record of ``hpc-dl supervise``, whose batch script is the user's.
-OWN_SCRIPT = "own script"
 #: A link to the stderr of such a job, if it has a separate file.
 ERROR_LOG = "job.err"
 
@@ -49,6 +57,7 @@ class Record:
         checksum: The CRC-32 of the job script, to tell whether it was edited.
         run: The run directory that the job script works in.
         run_id: The ID that marks the run's checkpoints; see `hpc_dl.core.run_identity`.
+        first_job: Once it was resumed, the job of ``submit``, which a copy drops from ``jobs``.
     """
 
     jobs: tuple[str, ...]
@@ -63,6 +72,7 @@ class Record:
     checksum: int | None = None
     run: str = ""
     run_id: str = ""
+    first_job: str = ""
 
     def write(self, run: Path) -> None:
         """Replace the ``submit.json`` of a run directory atomically, and its summary."""
@@ -120,7 +130,8 @@ def _read(run: Path, path: Path) -> Record:
     try:
         values = json.loads(path.read_text())
         values["jobs"], values["command"] = tuple(values["jobs"]), tuple(values["command"])
-        return Record(**values | {"tasks": tuple(values["tasks"])})
+        saved = Record(**values | {"tasks": tuple(values["tasks"])})
+        return _migrate(run, saved) if path.name == SUBMIT else saved
     except FileNotFoundError:
         if is_task(run):
             raise OptionError(
@@ -138,6 +149,40 @@ def _read(run: Path, path: Path) -> Record:
         ) from error
     except (OSError, ValueError, KeyError, TypeError, RecursionError) as error:
         raise DataError(f"{path} cannot be read: {error}") from error
+
+
+def _migrate(run: Path, saved: Record) -> Record:
+    """Fill in what earlier releases have recorded only in the job script.
+
+    The ID of their runs, and of those of ``supervise``, is the path that they were started with.
+    """
+    if all((saved.folder, saved.python, saved.run, saved.run_id)):
+        return saved
+    folder = python = place = ""
+    with suppress(OSError, ValueError):
+        script = os.fsdecode((run / SCRIPT).read_bytes())
+        place = directory_in(script)
+        folder = word_after("#SBATCH --chdir=", script)
+        python = word_after("export PATH=", script).removesuffix(":$PATH")
+    return replace(
+        saved,
+        folder=saved.folder or folder or os.getcwd(),
+        python=saved.python or python,
+        run=saved.run or place,
+        run_id=saved.run_id or os.path.realpath(place or saved.run or run),
+    )
+
+
+def directory_in(script: str) -> str:
+    """Return the run directory that a job script works in, or "" if it names no absolute one."""
+    named = word_after("run=", script).removesuffix("/$SLURM_ARRAY_TASK_ID")
+    return named if os.path.isabs(named) else ""
+
+
+def word_after(start: str, script: str) -> str:
+    """Return the unquoted word that follows ``start`` in the last line that begins so, or ""."""
+    found = re.findall(f"^{re.escape(start)}(.+)", script, re.MULTILINE)
+    return shlex.split(found[-1])[0] if found else ""
 
 
 def describe_partial_copy(run: Path) -> str:
@@ -175,19 +220,23 @@ class HistoryEvent(NamedTuple):
 
 
 def history(run: Path) -> list[HistoryEvent]:
-    """Return the events that the supervisor has logged, oldest first."""
-    return list(_events(run / "slurm" / "history"))
+    """Return the events that the supervisor has logged, oldest first.
 
-
-def _events(path: Path) -> Iterator[HistoryEvent]:
+    Only the run's owner gets the messages of errors.
+    """
     try:
-        lines = path.read_text(errors="replace").splitlines()
+        lines = (run / "slurm" / HISTORY).read_text(errors="replace").splitlines()
     except OSError:
-        return
+        return []
+    private = read_log(run / "slurm" / PRIVATE_HISTORY, parse_object)
+    texts = {entry.get("line"): str(entry.get("text")) for entry in private}
+    events = []
     for line in lines:
         parts = line.split(" ", 3)
         if len(parts) == 4 and parts[0].isdigit() and parts[2].isdigit():
-            yield HistoryEvent(float(parts[0]), parts[1], int(parts[2]), parts[3])
+            words = texts.get(line, parts[3])
+            events.append(HistoryEvent(float(parts[0]), parts[1], int(parts[2]), words))
+    return events
 
 
 def is_task(folder: Path) -> bool:

@@ -1,8 +1,6 @@
 """Make a run whose directory was renamed or copied continue in its new place."""
 
 import os
-import re
-import shlex
 import zlib
 from collections.abc import Callable
 from contextlib import suppress
@@ -23,30 +21,17 @@ def former_place(run: Path, saved: Record) -> Path | None:
     former = saved.run
     with suppress(OSError, ValueError):
         content = (run / record.SCRIPT).read_bytes()
-        # Earlier releases recorded it only in the script, and the user may have changed it there.
-        if not former or saved.checksum != zlib.crc32(content):
-            named = word_after("run=", os.fsdecode(content)).removesuffix("/$SLURM_ARRAY_TASK_ID")
-            former = named if os.path.isabs(named) else former
+        if saved.checksum != zlib.crc32(content):  # The user may have changed it there.
+            former = record.directory_in(os.fsdecode(content)) or former
     if not os.path.isabs(former) or (os.path.exists(former) and os.path.samefile(run, former)):
         return None
     return Path(former)
 
 
-def run_id(run: Path, saved: Record) -> str:
-    """Return the ID of a run. That of an earlier release is the path it was submitted with."""
-    return saved.run_id or os.path.realpath(former_place(run, saved) or run)
-
-
 def original(run: Path, saved: Record) -> Path | None:
     """Return the run of which this one is a copy, and whose jobs its record still lists."""
     former = former_place(run, saved)
-    return former if former and is_copy(run, former, run_id(run, saved)) else None
-
-
-def word_after(start: str, script: str) -> str:
-    """Return the unquoted word that follows ``start`` in the last line that begins so, or ""."""
-    found = re.findall(f"^{re.escape(start)}(.+)", script, re.MULTILINE)
-    return shlex.split(found[-1])[0] if found else ""
+    return former if former and is_copy(run, former, saved.run_id) else None
 
 
 class Move:

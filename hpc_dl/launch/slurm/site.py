@@ -1,6 +1,5 @@
 """Load site profiles, the TOML files that hold the job settings of a cluster."""
 
-import codecs
 import os
 import re
 import tomllib
@@ -10,6 +9,7 @@ from importlib.resources import files
 from pathlib import Path
 from typing import Any
 
+from hpc_dl.core.text_encoding import encoding_of
 from hpc_dl.errors import OptionError
 from hpc_dl.launch.slurm.settings import Settings, check, combine
 
@@ -123,9 +123,8 @@ def _read_containers(sections: object, source: str) -> dict[str, dict[str, Any]]
 
 
 def _text(content: bytes) -> str:
-    """Decode a UTF-8 or UTF-16 file, honoring its byte order mark."""
-    marked = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-    return content.decode("utf-16" if marked else "utf-8-sig")
+    """Decode a file as UTF-8, or as its byte order mark says."""
+    return content.decode(encoding_of(content))
 
 
 def _refuse_settings(variables: object, source: str) -> None:

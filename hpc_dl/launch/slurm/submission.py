@@ -322,7 +322,7 @@ def resume(
     with RunChanges(run) as changes:
         saved = _take_over(run, saved, changes)
         if former is not None:
-            move = relocation.Move(former, run, _directories(run, saved)[0], warn)
+            move = relocation.Move(former, run, saved.folder, warn)
             saved, stored = move.record(saved), move.values(stored)
             if stored is not None:
                 variables.write(changes.replace(variables.FILE), stored)
@@ -345,6 +345,8 @@ def resume(
             for warning in chosen.warnings:
                 warn(warning)
         if arguments or given or former:
+            if (given or {}).get("snapshot") is not False:
+                storage.migrate(run, changes.replace, warn)
             revised = _revise(run, saved, arguments, given or {}, former)
             short = warn_short_time(merge(revised.record.settings))
             for warning in filter(None, (*revised.warnings, short)):
@@ -352,7 +354,10 @@ def resume(
             backups = (f"slurm/job-{n}.sbatch" for n in itertools.count(len(saved.jobs)))
             backup = next(name for name in backups if not (run / name).exists())
             shutil.copy2(run / record.SCRIPT, changes.replace(backup))
-            saved = replace(_write_scripts(revised, changes), jobs=saved.jobs, run_id=saved.run_id)
+            written = _write_scripts(revised, changes)
+            saved = replace(
+                written, jobs=saved.jobs, run_id=saved.run_id, first_job=saved.first_job
+            )
         _check_dependency(run, saved)
         script = Path(record.SCRIPT)
         if saved.template == "array" and not continues:
@@ -380,7 +385,7 @@ def _check_dependency(run: Path, saved: Record) -> None:
     """
     if any(run.glob("slurm/history")) or any(run.glob("[0-9]*/slurm/history")):
         return  # The run has started, so its dependency was satisfied.
-    dependency = relocation.word_after("#SBATCH --dependency=", _read_script(run))
+    dependency = record.word_after("#SBATCH --dependency=", _read_script(run))
     cluster = saved.jobs[-1].partition(";")[2] if saved.jobs else ""
     for numbers in re.findall(r"afterok:([\d_:]+)", dependency):
         for number in numbers.split(":"):
@@ -421,15 +426,6 @@ def _read_script(run: Path) -> str:
         raise OptionError(f"cannot read {run / record.SCRIPT}: {error.strerror}") from error
 
 
-def _directories(run: Path, saved: Record) -> tuple[str, str]:
-    """Return a run's working directory and that of its Python."""
-    # Earlier releases recorded them only in the script.
-    text = _read_script(run)
-    folder = saved.folder or relocation.word_after("#SBATCH --chdir=", text) or os.getcwd()
-    python = saved.python or relocation.word_after("export PATH=", text).removesuffix(":$PATH")
-    return folder, python
-
-
 def _revise(
     run: Path,
     saved: Record,
@@ -448,11 +444,10 @@ def _revise(
             f"{run / record.SCRIPT} was edited, and new options or arguments would replace it; "
             "make this change in that file too, and run `hpc-dl resume` without them"
         )
-    folder, python = _directories(run, saved)
     run = Path(os.path.abspath(run))
     site = Site(saved.site, "", {"snapshot": False, **saved.settings})
-    with _in_folder(folder):
-        command, where = (*saved.command, *arguments), Path(python) if python else None
+    with _in_folder(saved.folder):
+        command, where = (*saved.command, *arguments), Path(saved.python) if saved.python else None
         return prepare(command, site, given, saved.template, run, saved.tasks, True, where, True)
 
 
@@ -529,7 +524,7 @@ def _queue(
 
 
 def _take_over(run: Path, saved: Record, changes: RunChanges) -> Record:
-    """Prepare a run directory for a new job, and return its record with an ID.
+    """Prepare a run directory for a new job, and return its record without the jobs of others.
 
     Raises:
         OptionError: A job uses the directory.
@@ -548,7 +543,7 @@ def _take_over(run: Path, saved: Record, changes: RunChanges) -> Record:
     if is_copy:
         tasks = [path.parent.name for path in run.glob("[0-9]*/slurm")]
         changes.remove(*(Path(x, name) for x in ("", *tasks) for name in relocation.LIVE_STATE))
-    return replace(saved, jobs=tuple(ended), run_id=relocation.run_id(run, saved))
+    return replace(saved, jobs=tuple(ended), first_job=saved.first_job or "".join(saved.jobs[:1]))
 
 
 def sbatch(script: Path, *options: str, environ: Mapping[str, str] = os.environ) -> str:

@@ -1,12 +1,15 @@
-"""Recover the files that a killed job of 0.3.0 has left in its mirror of the project.
+"""Recover the files that a killed job of 0.3.0 has left in its mirror, and convert its snapshot.
 
-Such a job runs in a tree of copies and links below ``.hpc-dl/``, from which a keeper process moves
-new files to the project. Its snapshot holds the keeper's code.
+Such a job runs in a mirror of the project: a tree of copies and links below ``.hpc-dl/``, from
+which a keeper process moves new files to the project. Its snapshot holds the keeper's code.
 """
 
 import functools
 import hashlib
 import os
+import shutil
+from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 
 from hpc_dl.launch.snapshot import manifest
@@ -25,12 +28,41 @@ class MirroredSnapshot(manifest.Snapshot):
     """A snapshot of 0.3.0, which lists the files that its job has written in one file."""
 
     @functools.cached_property
-    def _written(self) -> set[str]:
+    def written(self) -> set[str]:
+        """The files that the job has written."""
         return set(os.fsdecode(manifest.read(f"{self.folder}/written") or b"").split("\0"))
 
     def is_own(self, path: str) -> bool:
         """Return whether the job has written a file."""
-        return path in self._written
+        return path in self.written
+
+
+def convert(folder: str, replace: Callable[[str], Path]) -> None:
+    """Give a snapshot of 0.3.0 the current layout, except for its programs.
+
+    Args:
+        folder: The snapshot.
+        replace: Moves an entry of it out of the way, and returns its path.
+    """
+    old = MirroredSnapshot(folder)
+    records = [("copy", path, checksum) for path, checksum in old.files.items()]
+    # A link to a file now has a copy of its own, and one to a directory needs no record.
+    for link, target in old.aliases.items():
+        if target in old.files:
+            copy = replace(manifest.FILES + link)
+            copy.parent.mkdir(parents=True, exist_ok=True)
+            with suppress(FileNotFoundError):  # The job's check restores or reports a purged copy.
+                shutil.copy2(old.copy_of(target), copy)
+            records += [("copy", link, old.files[target]), ("alias", link, target)]
+    records += [("watch", path, stamp) for path, stamp in old.watched.items()]
+    records += [("closed", path, " ".join(suffixes)) for path, suffixes in old.closed.items()]
+    replace(manifest.CLAIMS)
+    for path in filter(None, old.written):
+        manifest.store(old.marker_of(path), b"")
+    replace(manifest.MANIFEST).write_bytes(manifest.encode(records))
+    replace(manifest.CHANGES).write_bytes(manifest.encode([]))
+    for name in (*_RELEASED, "hpc_dl_reader.py", "written"):
+        replace(name)
 
 
 def recover(run: Path, folder: Path, closes: bool = False) -> str:

@@ -13,7 +13,7 @@ from hpc_dl.launch.snapshot.selection import SelectedFiles
 
 #: The snapshot's place in a run directory.
 FOLDER = Path("slurm", "snapshot")
-#: The list of copies, from which 0.2.0 reads the snapshot, as in a container.
+#: The list of copies in a snapshot of 0.2.0, which has no manifest.
 _INDEX = "index"
 #: A snapshot holds the code that reads it, so that an upgrade does not affect its run.
 _PROGRAMS = {"hpc_dl_manifest.py": manifest, "hpc_dl_check.py": check, "sitecustomize.py": reader}
@@ -36,7 +36,6 @@ def write(chosen: SelectedFiles, folder: Path) -> None:
     records += [("closed", str(path), suffixes) for path, suffixes in chosen.closed.items()]
     (folder / manifest.MANIFEST).write_bytes(manifest.encode(records))
     (folder / manifest.CHANGES).write_bytes(manifest.encode([]))
-    (folder / _INDEX).write_bytes(b"\0".join(map(os.fsencode, paths)))
     for name, module in _PROGRAMS.items():
         shutil.copyfile(str(module.__file__), folder / name)
 
@@ -57,6 +56,25 @@ def retire(run: Path, warn: Callable[[str], object] = lambda text: None) -> None
         )
 
 
+def migrate(run: Path, replace: Callable[[Path], Path], warn: Callable[[str], object]) -> None:
+    """Convert a snapshot of 0.3.0, whose mirror only that release's job script can provide.
+
+    Args:
+        run: The run directory, which is about to get a new job script.
+        replace: Moves a file of the run out of the way, and returns its path.
+        warn: Receives a warning if the snapshot is converted.
+
+    Raises:
+        OptionError: Files of a killed job remain in a mirror.
+    """
+    if not (run / FOLDER / earlier_runs.KEEPER).exists():
+        return
+    retire(run, warn)
+    earlier_runs.convert(str(run / FOLDER), lambda name: replace(FOLDER / name))
+    for name, module in _PROGRAMS.items():
+        shutil.copyfile(str(module.__file__), replace(FOLDER / name))
+
+
 def _load(run: Path) -> manifest.Snapshot:
     if (run / FOLDER / earlier_runs.KEEPER).exists():
         return earlier_runs.MirroredSnapshot(str(run / FOLDER))
@@ -67,7 +85,7 @@ def describe_changes(run: Path) -> str:
     """Name the files that differ from a run's snapshot; "" if none does or there is no snapshot."""
     with suppress(OSError):
         return manifest.have_changed(_load(run).find_changes())
-    with suppress(OSError):  # A snapshot of 0.2.0 has no manifest.
+    with suppress(OSError):
         paths = filter(None, os.fsdecode((run / FOLDER / _INDEX).read_bytes()).split("\0"))
         copies = f"{run / FOLDER / manifest.FILES}"
         return manifest.have_changed([x for x in paths if read(copies + x) not in (None, read(x))])

@@ -7,7 +7,7 @@ import tempfile
 import threading
 import time
 import zlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -51,12 +51,6 @@ def list_environment(prefix: Path) -> Environment:
     # their ctime.
     sources = [file[:-1] for file in files if "__pycache__" not in file.path]
     return Environment(prefix, files, fingerprint(prefix, sources))
-
-
-def cache_folder(environ: Mapping[str, str] = os.environ) -> Path:
-    """Return the directory in which archives are cached."""
-    base = environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
-    return Path(base, "hpc_dl", "environments").absolute()
 
 
 def archive_path(environment: Environment, cache: Path) -> Path:

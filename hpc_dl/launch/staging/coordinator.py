@@ -8,8 +8,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from hpc_dl.core.files import replace_file
-from hpc_dl.core.text import plural, shortened
+from hpc_dl.core.files import cache_folder, replace_file
+from hpc_dl.core.text import plural, shortened, size_text
 from hpc_dl.errors import DataError
 from hpc_dl.launch.staging import archive
 from hpc_dl.launch.staging.agent import DATA, ENVIRONMENT, STAGED_FROM
@@ -21,7 +21,6 @@ from hpc_dl.launch.staging.listing import (
     disk_bytes,
     fingerprint,
     list_data,
-    size_text,
 )
 from hpc_dl.launch.staging.nodes import AgentConnections
 from hpc_dl.launch.staging.wrapper import Copies, original
@@ -216,7 +215,7 @@ class Coordinator:
         part.failed.clear()
 
     def _archive(self, environment: archive.Environment) -> Path:
-        path = archive.archive_path(environment, archive.cache_folder())
+        path = archive.archive_path(environment, cache_folder("environments"))
         if not path.exists():
             self._say(f"environment: packing {environment.prefix} into {path}, also for later jobs")
             try:

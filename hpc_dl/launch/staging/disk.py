@@ -10,7 +10,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from hpc_dl.core import resources
-from hpc_dl.launch.staging.listing import size_text
+from hpc_dl.core.resources import boot_id
+from hpc_dl.core.text import size_text
 
 #: The node-local directory that the site profile names.
 SCRATCH = "HPC_DL_SCRATCH"
@@ -153,7 +154,7 @@ def file_system(path: Path, mounts: Path = Path("/proc/mounts")) -> str:
 
 def _since_boot(key: str) -> str:
     """Tie a key to this boot. Copies are not synced to disk, so a reboot invalidates them."""
-    return key + "." + Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+    return key + "." + boot_id()
 
 
 def _is_own(folder: Path) -> bool:

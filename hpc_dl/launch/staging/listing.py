@@ -128,19 +128,6 @@ def disk_bytes(files: Iterable[File]) -> int:
     return sum(-(-file.size // _BLOCK) * _BLOCK for file in files)
 
 
-def size_text(count: float) -> str:
-    """Format a byte count with a decimal unit.
-
-    >>> size_text(1_234_567), size_text(999_999), size_text(12)
-    ('1.23 MB', '1 MB', '12 bytes')
-    """
-    for unit in ("bytes", "kB", "MB", "GB"):
-        if count < 999.5:
-            return f"{count:.3g} {unit}"
-        count /= 1000
-    return f"{count:.3g} TB"
-
-
 def describe(error: Exception) -> str:
     """Return the cause of an error in a few words."""
     if isinstance(error, OSError) and error.strerror:

@@ -145,13 +145,6 @@ def ranges_by_rank(
     return list(found)
 
 
-def ranges_of(
-    places: Mapping[K, WeightOffset], rows: Mapping[K, Sequence[RowShard]], rank: int
-) -> Ranges:
-    """Return the byte ranges that one rank updates; see ``ranges_by_rank``."""
-    return ranges_by_rank(places, rows, rank + 1)[rank] if rank >= 0 else []
-
-
 def sent_ranges(ranges: Sequence[Ranges], senders: Senders) -> Sequence[Ranges]:
     """Return the ranges that each current rank sends, given the ranges of each partition."""
     found = senders()

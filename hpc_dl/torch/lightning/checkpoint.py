@@ -18,7 +18,7 @@ from hpc_dl.checkpoint.divergence.rollback import RolledBack
 from hpc_dl.checkpoint.rehearsal import current_rehearsal
 from hpc_dl.checkpoint.script_checks.stages import check_stage, end_stage
 from hpc_dl.core.skip_list import CountedBatch, Span
-from hpc_dl.errors import CheckpointError, LaunchError, UnsupportedError
+from hpc_dl.errors import CheckpointError, Interrupted, LaunchError, UnsupportedError
 from hpc_dl.torch.lightning.package import Callback, is_a
 from hpc_dl.torch.lightning.patches import Patches
 from hpc_dl.torch.lightning.state import TrainerPart
@@ -36,13 +36,15 @@ class CheckpointCallback(Callback):
     With ``on_divergence="rollback"``, ``fit`` returns to the last good checkpoint by itself, and
     drops the offending batches.
 
+    A ``ModelCheckpoint`` deletes a superseded best model only once none of the latest three saves
+    names it, or when the run stops or ends. A resumed run thus finds its ``best_model_path``.
+
     Lightning reads an ``IterableDataset`` again up to the saved batch, unless its loader has a
     ``state_dict``. A ``ckpt_path`` that you pass to Lightning's ``fit`` applies to the first start
     only.
 
     A directory holds one run, so give each stage or fold its own. A second Trainer in the same
-    directory continues the first, with a warning, or raises ``CheckpointError`` if it has the same
-    module and no higher limit.
+    directory raises ``CheckpointError``, unless it continues the same module to a higher limit.
     """
 
     def __init__(
@@ -164,6 +166,8 @@ class _CheckpointedFit:
         self._checkpoint.saves_start = False  # The Trainer has no optimizers or loaders yet.
         with part.reading():
             self._checkpoint.restore()
+        self._checkpoint._check_experiment()  # A finished `fit` takes no step, and saves nothing.
+        part.decision = self._checkpoint._session.directory.decision
         self._needs_first_save = self._checkpoint.policy.rolls_back and not part.saved
         loop = trainer.fit_loop
         epoch_loop = trainer.fit_loop.epoch_loop
@@ -178,6 +182,7 @@ class _CheckpointedFit:
             wrap(part.metrics.results, "update_metrics", part.metrics.update)
             wrap(loop, "on_advance_end", part.metrics.end_epoch)
             wrap(trainer.strategy, "optimizer_step", part.gradients.optimizer_step)
+        part.best_files.watch(self._patches)
         wrap(loop, "run", self._run)
         wrap(loop, "setup_data", part.loaders.create)
         wrap(loop, "_load_combined_loader_states", part.loaders.before_first_iter)
@@ -295,6 +300,10 @@ class _CheckpointedFit:
         self._step, loss, self._loss = step, self._loss, None
         try:
             self._checkpoint.step(step, not ranks_wait, loss=loss if ranks_wait else None)
+        except Interrupted:
+            if self._checkpoint._session.writer.last_complete == step:  # The save may have failed.
+                self._part.best_files.finish()
+            raise
         except CheckpointError as error:
             if self._checkpoint.stopping:
                 raise
@@ -311,6 +320,7 @@ class _CheckpointedFit:
                 self._checkpoint.check(self._trainer.global_step, self._loss)
             self._checkpoint.save(self._trainer.global_step)
         self._checkpoint.close()
+        self._part.best_files.finish()
         end_stage(self._directory, self._trainer.lightning_module, self._limits())
         original()
 

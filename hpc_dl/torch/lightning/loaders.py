@@ -174,8 +174,7 @@ class TrainLoaders:
         """Recreate the loaders that the saved run was using, before any hook sees them.
 
         Args:
-            states: This rank's result of `state`, or those of all ranks if ``resized``. Checkpoints
-                of earlier versions have none.
+            states: This rank's result of `state`, or those of all ranks if ``resized``.
             rank: This rank's index in ``states``; it may exceed their number.
             resized: Whether the world size has changed.
         """

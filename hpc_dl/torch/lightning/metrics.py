@@ -11,6 +11,8 @@ from hpc_dl.core.compiled_names import uncompiled_keys
 
 #: The dicts of Lightning's logger connector that hold the latest value of each metric.
 _LATEST = ("_callback_metrics", "_logged_metrics", "_progress_bar_metrics")
+#: The state of `EpochMetrics` before anything is logged.
+NO_METRICS: Mapping[str, Any] = {"logged": {}, "modules": {}, "latest": {x: {} for x in _LATEST}}
 _LOG_OPTIONS = (
     *("fx", "name", "prog_bar", "logger", "on_step", "on_epoch"),
     *("add_dataloader_idx", "metric_attribute"),

@@ -21,13 +21,17 @@ from hpc_dl.checkpoint.divergence.unsaved_state import remove_param_groups
 from hpc_dl.checkpoint.parts import Part, generators, part_of
 from hpc_dl.checkpoint.parts.on_torch import loading_any_names
 from hpc_dl.core.compiled_names import uncompiled_keys, uncompiled_name
+from hpc_dl.core.experiment import Decision
 from hpc_dl.core.text import plural
+from hpc_dl.torch.lightning.best_files import BestFiles
 from hpc_dl.torch.lightning.hidden_state import LIBRARIES
 from hpc_dl.torch.lightning.loaders import TrainLoaders
 from hpc_dl.torch.lightning.metrics import EpochMetrics
+from hpc_dl.torch.lightning.migration import migrate
 from hpc_dl.torch.lightning.objects import decode, encode
 from hpc_dl.torch.lightning.package import is_a
 from hpc_dl.torch.lightning.unsaved_tensors import CarriedGradients, TensorAttributes
+from hpc_dl.torch.trainer_constants import TrainerConstants
 
 log = logging.getLogger("hpc_dl")
 
@@ -92,7 +96,7 @@ class TrainerPart:
 
     #: A rehearsal skips the notes on how to resume, which differ between a first and a later start.
     _not_compared = (
-        "loaders|metrics|attributes"
+        "loaders|metrics|attributes|constants"
         "|lightning/(loops|hyper_parameters|callbacks/(ModelCheckpoint|Timer).*)"
     )
 
@@ -104,10 +108,14 @@ class TrainerPart:
         self.optimizers = OptimizersPart(trainer)
         self.loaders = TrainLoaders(trainer, replay, self._warn_of_difference)
         self.metrics = EpochMetrics(trainer)
+        self.best_files = BestFiles(trainer)
         self.gradients = CarriedGradients(trainer, self._warn_of_difference)
         self._tensors = TensorAttributes(trainer, self._warn_of_difference)
         self.saved: Mapping[str, Any] = {}
         """The state that was read, until training has resumed."""
+        self.decision = Decision()
+        """The relation between this start and `saved`."""
+        self._constants: TrainerConstants | None = None
         self._rank_states: Sequence[Any] = ()
         self._rank = 0
         self._is_reading = False
@@ -168,6 +176,7 @@ class TrainerPart:
         """Return Lightning's checkpoint, and the training state that it leaves out."""
         trainer = self._trainer
         dumped = self._connector.dump_checkpoint(weights_only=False)
+        self.best_files.note_checkpoint()
         dumped.pop("hpc_dl_run", None)  # A submitted job adds it, but the manifest names the run.
         dumped["optimizer_states"] = []
         dumped["loops"]["fit_loop"]["state_dict"].pop("combined_loader", None)  # It is per rank.
@@ -179,6 +188,7 @@ class TrainerPart:
         return {
             "lightning": self._encode(dumped),
             "ranks": trainer.world_size,
+            "constants": self._constants.describe() if self._constants else "",
             "should_stop": bool(trainer.should_stop) and not timed_out,
             "modes": {k: v for k, v in modes.items() if self._initial_modes.get(k) != v},
             "groups": [
@@ -268,6 +278,10 @@ class TrainerPart:
         finally:
             self._is_reading, self._generators = False, generators().rank_state()
             generators().load_rank_states([before], 0, 1)
+        if self.saved:
+            self.saved, self._rank_states = migrate(
+                self.saved, self._rank_states, self._warn_of_difference
+            )
 
     def load(self, state: Mapping[str, Any]) -> None:
         """Keep the state until the Trainer is ready for it."""
@@ -287,11 +301,8 @@ class TrainerPart:
     @property
     def is_within_epoch(self) -> bool:
         """Whether the checkpoint that was read continues an epoch whose start hooks have run."""
-        loop = self.saved["lightning"]["loops"]["fit_loop"]
-        epochs = loop["epoch_progress"]["current"]
-        # Earlier versions saved the end of an epoch just before the next epoch's first step.
-        is_early = not self._rank_states and not loop[_BATCHES]["current"]["completed"]
-        return is_early or epochs["started"] > epochs["processed"]
+        epochs = self.saved["lightning"]["loops"]["fit_loop"]["epoch_progress"]["current"]
+        return bool(epochs["started"] > epochs["processed"])
 
     @contextmanager
     def _loaded(self) -> Iterator[dict[str, Any]]:
@@ -337,6 +348,7 @@ class TrainerPart:
             self._connector.restore_model()
             self._connector.restore_datamodule()
             self._connector.restore_callbacks()
+        self.best_files.note_checkpoint()
         self._weights = checkpoint["state_dict"]  # As `on_load_checkpoint` has left them.
         # As for `ckpt_path`, this skips the sanity check.
         self._loop.epoch_loop.val_loop.restarting = True
@@ -345,6 +357,9 @@ class TrainerPart:
         """Wrap the ``on_train_start`` hooks, and restore the training state if there is one."""
         self._initial_modes = {key: getattr(owner, name) for key, owner, name in self._modes()}
         self._initial_groups = [len(x.param_groups) for x in self._trainer.optimizers]
+        if self._constants is None:  # After a rollback, the objects no longer have the script's.
+            schedulers = [x.scheduler for x in self._trainer.lr_scheduler_configs]
+            self._constants = TrainerConstants(self._trainer.optimizers, schedulers)
         if not self.saved:
             original()
             self._tensors.start()
@@ -372,8 +387,8 @@ class TrainerPart:
         if within_epoch:  # The epoch starts again; see `restore_epoch`.
             for epochs in (self._loop.epoch_progress.total, self._loop.epoch_progress.current):
                 epochs.ready = epochs.started = epochs.processed
-        trainer.should_stop = trainer.strategy.broadcast(saved.get("should_stop", False))
-        self._add_groups(saved.get("groups_before_epoch") if within_epoch else None)
+        trainer.should_stop = trainer.strategy.broadcast(saved["should_stop"])
+        self._add_groups(saved["groups_before_epoch"] if within_epoch else None)
         for callback in trainer.callbacks:
             # Its `on_train_end` reads this even if its last epoch ran before the restart.
             if is_a(callback, "StochasticWeightAveraging"):
@@ -385,17 +400,13 @@ class TrainerPart:
         self.loaders.load(states, self._rank, self._is_resized)
         if not within_epoch:
             return
-        self._load_metrics()  # The hooks of the epoch may read the latest values.
+        # The hooks of the epoch may read the latest values.
+        self.metrics.load(decode(self._own["metrics"]))
         if self._is_resized:
             self._warn_of_difference(
                 f"the checkpoint was saved within an epoch on {plural(saved['ranks'], 'rank')}, "
                 f"and the job now has {trainer.world_size}, so some samples of this epoch may be "
                 "repeated or skipped, and its metrics are approximate"
-            )
-        if not self._rank_states:
-            self._warn_of_difference(
-                "an earlier version of hpc_dl wrote this checkpoint, without the random state of "
-                "samplers and the metrics of the current epoch"
             )
 
     def repeat_epoch_hooks(self, original: Callable[[], None]) -> None:
@@ -469,18 +480,17 @@ class TrainerPart:
         self.optimizers.apply()
         self._finish()
 
-    def _load_metrics(self) -> None:
-        if self._rank_states:
-            own = self._rank_states[self._rank % len(self._rank_states)]
-            self.metrics.load(decode(own["metrics"]))
+    @property
+    def _own(self) -> Any:
+        return self._rank_states[self._rank % len(self._rank_states)]
 
     def _finish(self) -> None:
-        self._saved_attributes = self.saved.get("attributes", {})
-        self._load_metrics()
-        own = self._rank_states[self._rank % len(self._rank_states)] if self._rank_states else {}
-        if "tensors" in own:  # Earlier versions saved none.
-            self._tensors.load(decode(own["tensors"]))
-            self.gradients.load(own["gradients"])
+        assert self._constants is not None
+        self._constants.resume(self.saved["constants"], self._trainer.global_step, self.decision)
+        self._saved_attributes = self.saved["attributes"]
+        self.metrics.load(decode(self._own["metrics"]))
+        self._tensors.load(decode(self._own["tensors"]))
+        self.gradients.load(self._own["gradients"])
         generators().load_rank_states([self._generators], 0, 1)
         self.optimizers.release()
         self.saved = {}
@@ -488,20 +498,15 @@ class TrainerPart:
         self._weights = {}
 
     def _restore_modes(self) -> None:
-        modes = uncompiled_keys(self.saved.get("modes", {}))
+        modes = uncompiled_keys(self.saved["modes"])
         for key, owner, name in self._modes():
             if key in modes:
                 setattr(owner, name, modes[key])
-        if "modes" not in self.saved:  # Earlier versions: assume that added groups were unfrozen.
-            tuners = [x for x in self._trainer.callbacks if is_a(x, "BaseFinetuning")]
-            for optimizer in self._trainer.optimizers if tuners else ():
-                for p in (p for group in optimizer.param_groups[1:] for p in group["params"]):
-                    p.requires_grad = True
 
     def _add_groups(self, counts: Sequence[int] | None) -> None:
         """Add the parameter groups that hooks had added, up to ``counts`` for each optimizer."""
         parameters = self._parameters()
-        pairs = zip(self._trainer.optimizers, self.saved.get("groups", ()), strict=False)
+        pairs = zip(self._trainer.optimizers, self.saved["groups"], strict=False)
         for number, (optimizer, groups) in enumerate(pairs):
             for names in groups[len(optimizer.param_groups) : counts[number] if counts else None]:
                 found = [parameters.get(uncompiled_name(name or "")) for name in names]

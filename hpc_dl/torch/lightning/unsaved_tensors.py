@@ -114,7 +114,7 @@ class TensorAttributes:
                 f"{SAVED_BYTES >> 20} MiB of such tensor attributes; if it affects the results, "
                 "register it as a buffer"
             )
-        hidden = uncompiled_keys(state.get("hidden", {}))
+        hidden = uncompiled_keys(state["hidden"])
         now = self._hidden() if hidden else {}
         if lost := [key for key, checksum in hidden.items() if now.get(key) != checksum]:
             self._warn(

@@ -16,6 +16,7 @@ import torch
 from torch.utils import data
 
 from hpc_dl.errors import OptionError
+from hpc_dl.torch.loading.patches import tell_epoch
 from hpc_dl.torch.loading.seeds import RandomStates, derive_seed, seeded
 
 #: The items that are drawn at a time.
@@ -122,8 +123,7 @@ def _chunks_of(sampler: Any, seed: bytes, epoch: int) -> Iterator[_Chunk]:
     generators = list(generators_of(sampler))
     with seeded(seed, *generators):
         for layer in _layers_of(sampler):
-            if hasattr(layer, "set_epoch"):
-                layer.set_epoch(epoch)
+            tell_epoch(layer, epoch)
         # Without `map`, islice would restart a sampler that is its own iterator.
         items: Iterator[Any] = map(plain, sampler)
         states = RandomStates.capture(*generators)

@@ -18,7 +18,7 @@ Other loops take the remaining transitions:
 | the other pass has ended        |           |                                                  |
 | ``Checkpointer.step()``         | UNDECIDED | TRAINING                                         |
 |                                 | paused    | ended, if another pass is running                |
-|                                 | EXTRA     | ended after one batch, and else warned of        |
+|                                 | EXTRA     | ended and undone; continuing it is an error      |
 | the iterator is exhausted,      | TRAINING  | ended; the next pass begins a new epoch          |
 | closed or dropped               | ENDLESS   | ended; the next pass continues                   |
 |                                 | EXTRA     | ended and undone                                 |
@@ -34,9 +34,10 @@ Only the methods of ``Passes`` change these states, and none of them communicate
 from collections.abc import Callable, Generator, Iterator
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import Any
+from typing import Any, NamedTuple
 
 from hpc_dl.core.loaded_batches import FailedBatch
+from hpc_dl.core.step_clock import clock
 from hpc_dl.data.sampling.state import Position
 from hpc_dl.errors import OptionError
 from hpc_dl.torch.loading.ranks import warn
@@ -44,8 +45,14 @@ from hpc_dl.torch.loading.source import BatchSource
 
 #: After this many looks in a row, the script seems to expect a new batch from each.
 _MOST_LOOKS = 10
+#: One iteration of a training loop may count as several steps, as that of a GAN does.
+_STEPS_PER_ITERATION = 4
+_ONLY_LOOKS = (
+    "next(iter(loader)) only looks at the next batch, and does not use it up. To get new batches, "
+    "call next() on one iterator, `batches = loader.endless()`. To get the same, keep the batch"
+)
 
-#: Returns the batches of a new pass, given whether the loader is known to be used for training.
+#: Returns the batches of a new pass, given whether ``epochs()`` or ``endless()`` may train on it.
 Read = Callable[[bool], Generator[Any, None, None]]
 
 
@@ -61,6 +68,14 @@ class Role(Enum):
     """It runs within or after the pass that trains this epoch."""
 
 
+class Loop(NamedTuple):
+    """Identifies the pass that has trained an epoch."""
+
+    epoch: int
+    number: int
+    """How many passes the script had begun before it within ``epochs()``, in that epoch."""
+
+
 @dataclass(eq=False)
 class Pass:
     """One iteration over a loader."""
@@ -71,9 +86,8 @@ class Pass:
     """Returns to the position from before the pass."""
     role: Role
     outer: "Pass | None" = None
+    number: int = 0
     yielded: int = 0
-    has_steps: bool = False
-    """Whether ``Checkpointer.step`` was called during it."""
     is_complete: bool = False
     has_failed: bool = False
     """Whether its last item was a `FailedBatch` that has not been counted yet."""
@@ -106,6 +120,12 @@ class Passes:
         """The innermost pass."""
         self.epoch: int | None = None
         """The epoch that ``epochs()`` has yielded, while the script works on it."""
+        self.begun = 0
+        """The number of passes since any tracked loader's ``epochs()`` has yielded."""
+        self.trained: Loop | None = None
+        """The last pass that a step was attributed to."""
+        self.ended: Loop | None = None
+        """The pass that the saved run had ended, until this run has taken a step after it."""
         self.is_tracked = False
         self._paused: tuple[Pass, Callable[[], None]] | None = None
         """A pass that another one has interrupted before any step, and the way back to it."""
@@ -113,17 +133,29 @@ class Passes:
         """The last pass that has moved the position, and where it ended."""
         self._undo_untrained: Callable[[], None] | None = None
         self._looks = 0
+        self._steps = 0
+        self._looks_in_steps: tuple[int, int] = 0, 0
+        """How many consecutive iterations have had a look, and the count of steps at the last."""
 
     def __reduce__(self) -> tuple[Any, ...]:
         # Like torch's loader, ours can be copied without its iterators.
         return Passes, (self._source,), {"is_tracked": self.is_tracked}
 
-    def begin(self, read: Read, between_epochs: Callable[[], None]) -> Pass:
+    def begin(
+        self,
+        read: Read,
+        between_epochs: Callable[[], None],
+        requested_epoch: Callable[[], int | None],
+    ) -> Pass:
         """Begin a pass. ``between_epochs`` is called first, unless it belongs to a running epoch.
 
+        Outside ``epochs()``, ``requested_epoch`` then returns the epoch that the script has set.
+
         Raises:
-            OptionError: The script has moved the sampler within ``epochs()``.
+            OptionError: The script has moved the sampler within ``epochs()``, or trains on looks.
         """
+        if self._looks_in_steps[0] >= _MOST_LOOKS:
+            raise OptionError(f"each step gets the same batch, because {_ONLY_LOOKS}")
         source = self._source
         outer = self.running
         if outer is not None and outer.role is Role.UNDECIDED:
@@ -134,14 +166,16 @@ class Passes:
             outer.undo()
             outer = None
         last = self._last_pass()
-        has_trained = last is not None and last.has_steps
-        inner = last if self.epoch is not None and has_trained else None
-        trained = outer or inner
+        trained = None if outer is None else outer.epoch
+        if self.ended is not None:
+            trained = self.ended.epoch
+        elif trained is None and self.trained is not None and self.trained.epoch == self.epoch:
+            trained = self.epoch
         if trained is None and self.epoch is None:
             between_epochs()
         undo = source.bookmark()
         if trained is not None:
-            source.restart(trained.epoch)
+            source.restart(trained)
         elif self.epoch is not None:
             if self._undo_untrained is not None:
                 self._undo_untrained()
@@ -151,17 +185,30 @@ class Passes:
                     f"{self.epoch} of loader.epochs(), which sets the epoch itself; remove "
                     "set_epoch()"
                 )
+        elif (epoch := requested_epoch()) is not None:
+            source.restart(epoch)
         elif last is not None:  # As in torch, a loop after `break` begins a new epoch.
             source.end_epoch(last.epoch)
         role = Role.UNDECIDED if trained is None else Role.EXTRA
-        batches = read(has_trained or self.epoch is not None)
-        self.running = Pass(batches, source.position.epoch, undo, role, outer)
+        batches = read(trained is None and self.epoch is not None)
+        self.running = Pass(batches, source.position.epoch, undo, role, outer, self.begun)
+        self.begun += 1
         return self.running
+
+    def skips_next(self) -> bool:
+        """Return whether the next pass is the one that the saved run had ended, and count it."""
+        if self.ended is None or self.ended.number != self.begun:
+            return False
+        self.end_all()
+        self._source.end_epoch(self.ended.epoch)  # `set_epoch` may have returned to it.
+        self.begun += 1
+        return True
 
     def begin_endless(self, read: Read) -> Pass:
         """Begin a pass that continues where the last step has left off."""
         self.end_all()
         self.rewind()
+        self.ended = None
         source = self._source
         self.running = Pass(read(True), source.position.epoch, source.bookmark(), Role.ENDLESS)
         return self.running
@@ -176,24 +223,29 @@ class Passes:
         self.running = own.outer
         if own.role is Role.ENDLESS:
             return
-        if own.role is Role.EXTRA:
+        is_look = own.role is not Role.TRAINING and own.yielded <= 1 and not own.is_complete
+        if is_look and self._source.is_random:
+            self._count_look(own)
+        if is_look or own.role is Role.EXTRA:
             own.undo()
-        elif own.role is Role.UNDECIDED and own.yielded <= 1 and not own.is_complete:
-            own.undo()
-            self._looks += 1
-            if self._looks == _MOST_LOOKS and self._source.is_random:
-                warn(
-                    "next(iter(loader)) only looks at the next batch, so it returns the same one "
-                    "each time. To get new batches, call next() on one iterator, loader.endless()"
-                )
         else:
             self._looks = 0
+            self._looks_in_steps = 0, 0
             if own.role is Role.UNDECIDED:
                 self._undo_untrained = self._undo_untrained or own.undo
                 if self.is_tracked and self.epoch is None:
                     # A resumed run must not continue an evaluation that `break` has ended.
                     self._source.end_epoch(own.epoch)
             self._last = (own, self._source.position)
+
+    def _count_look(self, own: Pass) -> None:
+        steps = self._steps + clock.times().steps
+        looks, last = self._looks_in_steps
+        if steps != last:
+            self._looks_in_steps = (looks + 1 if steps - last <= _STEPS_PER_ITERATION else 1), steps
+        self._looks += own.role is not Role.EXTRA
+        if self._looks == _MOST_LOOKS:
+            warn(_ONLY_LOOKS)
 
     def unwind_to(self, own: Pass) -> bool:
         """End the passes within ``own``; return False if that is not running."""
@@ -218,6 +270,12 @@ class Passes:
             self.running = own
             self._last = None
         elif not self.unwind_to(own):
+            if own.role is Role.EXTRA:
+                raise OptionError(
+                    "a second loop over the loader in one epoch repeats its batches, so it cannot "
+                    "continue after checkpoint.step() or save(). Train in one loop for each epoch "
+                    "of loader.epochs(), or create a second loader"
+                )
             raise OptionError(
                 "this iterator cannot continue, because restore(), a new epoch or another loop "
                 "has moved its loader. Call iter(loader) again, or create a second loader"
@@ -241,39 +299,38 @@ class Passes:
         self._undo_untrained = None
 
     def end_extra(self) -> None:
-        """End the passes whose position is not that of training, before a save."""
-        while (own := self.running) is not None and own.role is Role.EXTRA and not own.has_steps:
-            self.end(own)
+        """End the passes whose position is not that of training."""
+        while self.running is not None and self.running.role is Role.EXTRA:
+            self.end(self.running)
 
-    def step(self) -> Pass | None:
-        """Attribute a step to a pass, and return that if it is running."""
+    def settle(self) -> None:
+        """Leave only the pass running that a step may belong to."""
         if self.running is None and self._paused is not None:
             last = self._last_pass()
             # Outside `epochs`, a complete pass is an epoch, after which a script may report a step.
             if self.epoch is not None or last is None or not last.is_complete:
                 self.return_to(self._paused[0])
         self._end_paused()
+        self.end_extra()
+
+    def step(self, is_in_any_loop: bool) -> None:
+        """Attribute a step to a pass, after `settle`."""
+        self._steps += 1
         own = self.running
-        while own is not None and own.outer is not None and own.yielded <= 1:
-            self.end(own)  # The script has kept the iterator of a look.
-            own = self.running
+        if self.ended is not None:
+            self.trained = self.ended
+            self.ended = None
         if own is not None:
             own.go_on()
-        stepped = own
-        if own is None and self._last is not None and self.epoch is not None:
-            stepped = self._last[0]  # The script reports one step for each epoch.
-        if stepped is not None:
-            stepped.has_steps = True
-            if stepped.role is Role.UNDECIDED:
-                stepped.role = Role.TRAINING
-            elif stepped.role is Role.EXTRA:
-                warn(
-                    "checkpoint.step() was called in a second loop over the loader in one epoch. "
-                    "That loop repeats the batches, and cannot resume exactly; train in one loop "
-                    "for each epoch of loader.epochs()"
-                )
+            if own.role is Role.UNDECIDED:
+                own.role = Role.TRAINING
+        elif not is_in_any_loop:
+            own = self._last_pass()  # The script reports one step for each epoch.
+        elif self.epoch is not None and self._undo_untrained is not None:
+            self.rewind()  # The loop that trains on this loader is still to come.
+        if own is not None:
+            self.trained = Loop(own.epoch, own.number)
         self._undo_untrained = None
-        return own
 
     def _end_paused(self) -> None:
         if self._paused is not None:

@@ -29,15 +29,6 @@ def gather(own: T, size: int) -> list[T]:
     return world.allgather_object(own, name="hvd.DataLoader") if is_shared(size) else [own]
 
 
-def default_seed(own: int, size: int) -> int:
-    """Return rank 0's seed, or 0 if it is unknown which ranks have to agree on one."""
-    if is_shared(size):
-        return int(world.broadcast_object(own, name="hvd.DataLoader"))
-    # Ranks that share a model need the same batches, whatever seeds they have given to torch.
-    is_alone = size == 1 and not (world.is_initialized() and world.size() > 1)
-    return own if is_alone else 0
-
-
 def job_rank() -> int:
     """Return the rank in the job, whatever ``rank=`` a loader has."""
     return world.rank() if world.is_initialized() else 0

@@ -24,7 +24,7 @@ class BatchSource(Protocol):
 
         Args:
             loader: Holds the script's arguments.
-            trains: Whether the loader is known to be used for training.
+            trains: Whether ``epochs()`` or ``endless()`` may train on this pass.
         """
 
     def bookmark(self) -> Callable[[], None]:

@@ -1,5 +1,6 @@
 """Weight each rank's gradients by its batch size, for ``optimizer.count_samples()``."""
 
+import sys
 from collections.abc import Iterable
 from contextlib import suppress
 
@@ -61,6 +62,8 @@ class SampleWeights:
                 "multiply each pass's loss by sampler.weight instead"
             )
         self._own, self._is_counted = float(number), True
+        if (samplers := sys.modules.get("hpc_dl.core.samplers")) is not None:
+            samplers.note_sample_count()
 
     @property
     def are_counted(self) -> bool:

@@ -12,10 +12,43 @@ import torch
 from safetensors.torch import load_file, save_file
 
 from hpc_dl.core.compiled_names import uncompiled_keys
+from hpc_dl.core.text import shortened
+from hpc_dl.errors import UnsupportedError
 
 log = logging.getLogger("hpc_dl")
 
 _FILE = "hpc_dl_trained.safetensors"
+
+
+def check_trained(trainer: Any) -> None:
+    """Check that a checkpoint can hold all that a sharded model with an adapter trains.
+
+    Raises:
+        UnsupportedError: It trains parameters outside its adapters.
+    """
+    model = trainer.model
+    # DeepSpeed saves the trained parameters itself.
+    if not hasattr(model, "peft_config") or trainer.is_deepspeed_enabled:
+        return
+    if _has_whole_adapter(trainer):
+        return
+    # PEFT keys its parameters by the adapter's name, and may add biases and embeddings.
+    saved = {*model.peft_config, "_flat_param"}  # The contents of FSDP's flat ones are unknown.
+    if any(getattr(config, "bias", "none") != "none" for config in model.peft_config.values()):
+        saved.add("bias")
+    layers = [getattr(model, f"get_{x}_embeddings", lambda: None)() for x in ("input", "output")]
+    embeddings = {id(p) for layer in layers if layer is not None for p in layer.parameters()}
+    lost = [
+        name
+        for name, p in model.named_parameters()
+        if p.requires_grad and id(p) not in embeddings and saved.isdisjoint(name.split("."))
+    ]
+    if lost:
+        raise UnsupportedError(
+            f"the checkpoints of a sharded PEFT model hold only its adapter, so they would lose "
+            f"the training of {shortened(lost, 2)}. List their modules in the adapter's "
+            "modules_to_save, or freeze them"
+        )
 
 
 def save_trained(trainer: Any, checkpoint: Path) -> None:

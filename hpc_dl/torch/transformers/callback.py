@@ -3,7 +3,7 @@
 import functools
 import logging
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -38,8 +38,15 @@ from hpc_dl.core.step_clock import clock
 from hpc_dl.core.sweep_task import current_task
 from hpc_dl.errors import CheckpointError, Interrupted, OptionError, TrainingDivergedError
 from hpc_dl.observe.divergence import Divergence
+from hpc_dl.observe.identity import accepted_patterns
 from hpc_dl.observe.write_queue import write_queue
-from hpc_dl.torch.transformers.checkpoints import check_owner, mark_owner, note_start
+from hpc_dl.torch.trainer_constants import TrainerConstants
+from hpc_dl.torch.transformers.checkpoints import (
+    admit,
+    longest_gap,
+    mark_experiment,
+    saved_constants,
+)
 from hpc_dl.torch.transformers.patches import constructed_trainer, move_to_end, running_trainer
 from hpc_dl.torch.transformers.resume import Resumption
 from hpc_dl.torch.transformers.steps import TrainerSteps, checkpoint_folder
@@ -67,19 +74,25 @@ class CheckpointCallback(TrainerCallback):
     statistics.
 
     Args:
-        on_divergence: ``"warn"``, ``"stop"`` or ``"rollback"``, as for ``Checkpointer``. A rollback
-            returns to the Trainer's last checkpoint, and skips the offending step.
+        on_divergence: ``"warn"``, ``"stop"`` or ``"rollback"``, as for ``Checkpointer``. By
+            default, only non-finite parameters stop the run. A rollback returns to the Trainer's
+            last checkpoint, and skips the offending step.
         max_rollbacks: Stop instead after this many rollbacks, counted over all restarts.
         spike_factor: The ratio to the largest recent loss that counts as a spike, or None.
+        may_change: The settings that may differ from those of the checkpoints in ``output_dir``,
+            as for ``Checkpointer``.
     """
 
     def __init__(
         self,
-        on_divergence: str = "warn",
+        on_divergence: str | None = None,
         max_rollbacks: int = MAX_ROLLBACKS,
         spike_factor: float | None = SPIKE_FACTOR,
+        may_change: Sequence[str] = (),
     ) -> None:
+        self._may_change = accepted_patterns(may_change)
         self._policy = DivergencePolicy(on_divergence, max_rollbacks, spike_factor)
+        self._trainer: Any = None
         self._steps: TrainerSteps | None = None
         self._last_good: tuple[int, str] | None = None
         """The step and directory of the checkpoint that a rollback would return to."""
@@ -89,6 +102,8 @@ class CheckpointCallback(TrainerCallback):
         self._reason: Reason | None = None
         self._save_seconds = 0.0
         self._resumption: Resumption | None = None
+        self._before_load: TrainerConstants | None = None
+        """The script's constants, from the Trainer's load of a checkpoint until training begins."""
 
     def on_init_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
@@ -99,11 +114,19 @@ class CheckpointCallback(TrainerCallback):
         if trainer is None:
             return
         trainer.train = functools.partial(_train_with_any_names, trainer, trainer.train)
+        load = trainer._load_optimizer_and_scheduler
+        trainer._load_optimizer_and_scheduler = functools.partial(self._load, trainer, load)
         # A sharded model cannot be prepared twice, so such a job restarts instead.
         if self._policy.rolls_back and not (
             trainer.is_fsdp_enabled or trainer.is_deepspeed_enabled
         ):
             trainer.train = functools.partial(self._train, trainer.train)
+
+    def _load(self, trainer: Any, load: Callable[[str], None], checkpoint: str) -> None:
+        if self._trainer is not trainer:  # Otherwise training has changed the script's values.
+            hvd.init()
+            self._before_load = _constants_of(trainer)
+        load(checkpoint)
 
     def _train(
         self, train: Callable[..., Any], resume_from_checkpoint: Any = None, *args: Any, **kw: Any
@@ -151,8 +174,8 @@ class CheckpointCallback(TrainerCallback):
         Raises:
             OptionError: The Trainer's checkpoints would not suffice to resume, or the ranks do not
                 train together.
-            CheckpointError: The script has already trained this model in the same ``output_dir``,
-                and no step is left.
+            CheckpointError: ``output_dir`` holds another experiment, or the script has already
+                trained this model there and no step is left.
         """
         trainer, checkpoint = running_trainer()
         if move_to_end(trainer, self):  # to see what the other callbacks decide
@@ -173,6 +196,7 @@ class CheckpointCallback(TrainerCallback):
         self._release_trainer()  # An exception may have ended the previous call.
         if not self._is_rewinding:  # Otherwise, a stop signal may be pending.
             self._open(Path(args.output_dir))
+        self._resume_constants(checkpoint)
         self._steps = TrainerSteps(trainer)
         self._monitor.reset(state.global_step)
         self._rollbacks.return_to_checkpoint()
@@ -182,8 +206,21 @@ class CheckpointCallback(TrainerCallback):
             clock.restored(state.global_step)
         self._scheduler = SaveScheduler(Interval(), nodes=1)
         if hvd.rank() == 0:  # One rank's reason to stop is enough.
-            self._scheduler.inherit_gap(note_start(checkpoint), self._watcher.time_left())
+            self._scheduler.inherit_gap(longest_gap(checkpoint), self._watcher.time_left())
         self._scheduler.start(state.global_step)
+
+    def _resume_constants(self, checkpoint: str | None) -> None:
+        """Keep the Trainer's checkpoint from overriding the script's rate and schedule."""
+        self._constants = self._before_load or _constants_of(self._trainer)
+        self._before_load = None
+        if checkpoint is None:
+            return
+        saved = saved_constants(checkpoint) if hvd.rank() == 0 else ""
+        try:
+            self._constants.resume(saved, self._trainer.state.global_step, self._decision)
+        except CheckpointError:
+            self._watcher.__exit__(None, None, None)
+            raise
 
     def _open(self, folder: Path) -> None:
         """Start watching for divergence and for stop signals."""
@@ -195,7 +232,9 @@ class CheckpointCallback(TrainerCallback):
                     lambda: None,
                     lambda _: task.check(path, "save in", claim=True),
                 )
-        check_owner(folder)
+        own = checkpoint_folder(self._trainer).parent  # Each trial of a search has its own.
+        parameters = self._trainer.model.parameters()
+        self._decision, self._facts = admit(own, parameters, self._may_change)
         self._monitor = DivergenceMonitor(
             lambda: self._trainer.model.named_parameters(),
             current().group,
@@ -286,7 +325,7 @@ class CheckpointCallback(TrainerCallback):
         """Request the save that has waited for the end of the epoch."""
         if self._run.is_last_batch or not control.should_training_stop:
             self._run.end_epoch()  # Otherwise a run with more steps continues within this epoch.
-        if control.should_training_stop and self._policy.acts:
+        if control.should_training_stop and self._policy.interrupts:
             self._react(self._monitor.agree(state.global_step), state.global_step)
         control.should_save |= self._is_save_deferred
         self._is_save_deferred = False
@@ -310,7 +349,7 @@ class CheckpointCallback(TrainerCallback):
 
     def _react(self, divergence: Divergence | None, step: int) -> None:
         """Stop or roll back if the ranks have agreed on a divergence, and the policy says so."""
-        if divergence is None or not self._policy.acts:
+        if divergence is None or not self._policy.interrupts:
             return
         self._release_trainer()
         self._run.release()
@@ -415,7 +454,8 @@ class CheckpointCallback(TrainerCallback):
         checkpoint = checkpoint_folder(self._trainer)
         self._run.save(checkpoint)
         if hvd.rank() == 0:
-            mark_owner(checkpoint, self._scheduler.longest_gap)
+            constants = self._constants.describe()
+            mark_experiment(checkpoint, self._facts, self._scheduler.longest_gap, constants)
         self._remember(step, checkpoint)
         clock.saved(step)
         return checkpoint
@@ -432,6 +472,10 @@ class CheckpointCallback(TrainerCallback):
         if not args.load_best_model_at_end:  # which has replaced the parameters
             self._monitor.agree(state.global_step)
         write_queue.flush()
+
+
+def _constants_of(trainer: Any) -> TrainerConstants:
+    return TrainerConstants([trainer.optimizer], [trainer.lr_scheduler])
 
 
 def _prepare_rehearsal(args: Any, checkpoint: str | None = None) -> None:

@@ -61,6 +61,12 @@ def wrap_epochs(trainer: Any, wrapper: Callable[..., None]) -> bool:
     return True
 
 
+def skip_rng_state(trainer: Any) -> None:
+    """Keep the Trainer from loading its RNG state in the resume that is under way."""
+    trainer._load_rng_state = lambda checkpoint: None
+
+
 def unwrap_epochs(trainer: Any) -> None:
-    """Undo `wrap_epochs`."""
+    """Undo `wrap_epochs` and `skip_rng_state`."""
     vars(trainer).pop("_run_epoch", None)
+    vars(trainer).pop("_load_rng_state", None)

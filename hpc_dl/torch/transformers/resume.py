@@ -27,8 +27,9 @@ from hpc_dl.checkpoint.format.tensors import type_name, type_of
 from hpc_dl.checkpoint.format.tree import flatten, unflatten
 from hpc_dl.checkpoint.saving.snapshot import host_array
 from hpc_dl.errors import CheckpointError
-from hpc_dl.torch.transformers.adapters import load_trained
-from hpc_dl.torch.transformers.patches import unwrap_epochs, wrap_epochs
+from hpc_dl.torch.transformers.adapters import check_trained, load_trained
+from hpc_dl.torch.transformers.checkpoints import is_whole_archive
+from hpc_dl.torch.transformers.patches import skip_rng_state, unwrap_epochs, wrap_epochs
 
 log = logging.getLogger("hpc_dl")
 
@@ -86,10 +87,15 @@ class Resumption:
         self._checkpoint, self._warned = checkpoint, set[str]()
         self._initial_attributes = self._unsaved_attributes()
         self.release()
+        check_trained(trainer)
         if checkpoint is not None:
             load_trained(trainer, Path(checkpoint))
             self._restore_callbacks()
             self._resume(Path(checkpoint))
+            generators = Path(checkpoint, f"rng_state_{self._args.process_index}.pth")
+            if generators.exists() and not is_whole_archive(generators):
+                log.warning("%s is damaged: its rank gets new random numbers", generators)
+                skip_rng_state(trainer)
 
     @property
     def is_last_batch(self) -> bool:

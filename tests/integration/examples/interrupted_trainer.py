@@ -232,10 +232,23 @@ def finished_runs():
 
 def divergence():
     options = {"poisoned": [3], "save_steps": 1, "save_total_limit": 1}
-    start("diverged", [], **options)
+    assert "at step 3" in error_of(TrainingDivergedError, "diverged", [], **options)
     assert Path(last_checkpoint("diverged")).name == "checkpoint-2"
     assert read_divergence(Path("diverged")) == (3, 3, "bias")
     assert "at step 3" in error_of(TrainingDivergedError, "diverged", [], [4], **options)
+
+
+def damaged_generators():
+    start("damaged", [], stops=[2])
+    file = Path(last_checkpoint("damaged"), "rng_state_0.pth")
+    hvd.barrier()
+    if hvd.rank() == 0:
+        file.write_bytes(b"cut short")
+    hvd.barrier()
+    events = []
+    assert start("damaged", events) is not None
+    assert events[0] == 3, events
+    assert file.read_bytes() == b"cut short", "it may be in another run's directory"
 
 
 def separate_ranks():
@@ -262,7 +275,8 @@ class Collect(logging.Handler):
 
 
 def check(names):
-    others = {other.__name__: other for other in (finished_runs, divergence, separate_ranks)}
+    checks = (finished_runs, divergence, damaged_generators, separate_ranks)
+    others = {other.__name__: other for other in checks}
     failed = []
     for name in names or [*EXACT, *INEXACT, *others]:
         if name in others:
@@ -284,6 +298,8 @@ def main(names):
     with (
         mock.patch.object(logger, "handlers", [*logger.handlers, Collect()]),
         mock.patch.object(save_scheduler, "steps_to_next_exchange", return_value=1),
+        # Each start builds a new model, as a new process would.
+        mock.patch.dict(os.environ, HPC_DL_MAY_CHANGE="model"),
     ):
         gc.freeze()  # Every start collects garbage, which otherwise takes most of the time.
         check(names)

@@ -3,6 +3,7 @@
 import os
 import signal
 from pathlib import Path
+from unittest import mock
 
 import lightning.pytorch as pl
 import torch
@@ -116,4 +117,6 @@ def main():
     assert not torch.equal(dense[1], weights)
 
 
-main()
+# Each start builds a new model, as a new process would.
+with mock.patch.dict(os.environ, HPC_DL_MAY_CHANGE="model"):
+    main()

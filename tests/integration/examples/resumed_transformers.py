@@ -81,16 +81,14 @@ def main():
     assert 0 < len(resumed[0]) < len(losses)
     assert resumed[0].items() <= losses.items()
     assert torch.equal(resumed[1], weights)
-    # Another run neither loads these checkpoints nor saves over them, unless it accepts them.
+    # Another experiment neither continues these checkpoints nor saves over them.
     with (
         mock.patch.dict(os.environ, HPC_DL_RUN_DIR="other"),
         mock.patch.object(sys, "argv", [*sys.argv, "--lr=1"]),
     ):
-        for attempt in (lambda: last_checkpoint("stopped"), lambda: train("stopped", resume=False)):
-            with pytest.raises(CheckpointError, match="HPC_DL_CONTINUE_FROM"):
-                attempt()
-        os.environ["HPC_DL_CONTINUE_FROM"] = "stopped"
-        assert last_checkpoint("stopped")
+        for resume in (True, False):
+            with pytest.raises(CheckpointError, match=r"another experiment.*--lr"):
+                train("stopped", resume=resume)
 
 
 def stop_after_every_step():
@@ -100,8 +98,10 @@ def stop_after_every_step():
 
     sys.path.pop()
     quick = ["combined", "stream with accumulation", "augmentation", "divergence", "separate_ranks"]
-    interrupted_trainer.main(quick)
+    interrupted_trainer.main([*quick, "damaged_generators"])
 
 
-main()
-stop_after_every_step()
+# Each start builds a new model, as a new process would.
+with mock.patch.dict(os.environ, HPC_DL_MAY_CHANGE="model"):
+    main()
+    stop_after_every_step()

@@ -71,6 +71,10 @@ if "guide:-1" in sys.argv:
 """
 
 
+#: The arguments say where to interrupt each fit, and a new model stands for a restarted process.
+CHANGES = {"HPC_DL_MAY_CHANGE": "positional,model"}
+
+
 @pytest.fixture
 def launch(tmp_path):
     def run(script, *words, options=("-n", "2"), code=0, **variables):
@@ -78,7 +82,7 @@ def launch(tmp_path):
         done = subprocess.run(
             [sys.executable, "-m", "hpc_dl.cli", "launch", *options, "train.py", *words],
             cwd=tmp_path,
-            env=os.environ | {"HPC_DL_RUN_DIR": str(tmp_path / "run")} | variables,
+            env=os.environ | {"HPC_DL_RUN_DIR": str(tmp_path / "run"), **CHANGES} | variables,
             capture_output=True,
             text=True,
             timeout=240,

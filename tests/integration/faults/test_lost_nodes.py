@@ -28,7 +28,7 @@ def test_all_nodes_are_killed_during_a_save_and_one_is_lost(tmp_path: Path, at: 
         finally:
             os._exit(1)
     assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == -signal.SIGKILL
-    shutil.rmtree(cluster.shared)
+    cluster.lose_shared_checkpoints()
     shutil.rmtree(cluster.disk(at % 2))
     found = cluster.run(range(2), 3)
     assert found[0][0] in (1, 2)

@@ -52,7 +52,10 @@ def prepare(folder: Path, kind: str = "llama") -> Path:
     save_chat_tokenizer(folder / "base")
     rows = [{"messages": turns(*pair), "split": "train"} for pair in PAIRS]
     rows.insert(9, {"messages": turns(*HELD_OUT), "split": "test"})
-    (folder / "chats.jsonl").write_text("\n".join(map(json.dumps, rows)))
+    (folder / "splits.jsonl").write_text("\n".join(map(json.dumps, rows)))
+    # Without splits, the job holds out every tenth row.
+    chats = [{"messages": row["messages"]} for row in rows]
+    (folder / "chats.jsonl").write_text("\n".join(map(json.dumps, chats)))
     (folder / "texts.jsonl").write_text('{"text": "sea"}\n{"text": "shells"}\n' * 45)
     return folder
 
@@ -61,7 +64,7 @@ def prepare(folder: Path, kind: str = "llama") -> Path:
 def trained(tmp_path_factory: pytest.TempPathFactory) -> Mapping[str, Finished]:
     folder = prepare(tmp_path_factory.mktemp("chats"))
     options = PackOptions(tokenizer=str(folder / "base"), length=32)
-    pack(folder / "chats.jsonl", folder / "packed", options)
+    pack(folder / "splits.jsonl", folder / "packed", options)
     isolated = (*DOCUMENTS, "--packing", "isolated", "--steps", 1)
     runs = {
         **LAYOUTS,

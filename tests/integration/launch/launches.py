@@ -7,11 +7,11 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from harness.components import missing
+from network_hosts import Hosts
 from waiting import wait_until
 
 from hpc_dl.errors import MissingComponentError
 from hpc_dl.launch.driver.mpirun import find_mpirun
-from hpc_dl.testing.hosts import Hosts
 
 #: Seconds for one launch, far more than it takes on a busy machine.
 TIMEOUT = 240.0

@@ -40,7 +40,9 @@ from horovod.common.process_sets import global_process_set
 from horovod.common.util import mpi_built
 from horovod.runner import run
 from horovod.torch.elastic.sampler import ElasticSampler
+from horovod.torch.elastic.state import TorchState
 assert hvd is hpc_dl.torch is horovod.torch and hvd.__spec__.name == "hpc_dl.torch"
+assert TorchState is hvd.elastic.TorchState
 assert ElasticSampler is hvd.elastic.ElasticSampler and run is horovod.run is hpc_dl.run
 assert global_process_set is hvd.global_process_set and mpi_built()
 hvd.init()

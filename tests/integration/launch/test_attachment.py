@@ -7,9 +7,10 @@ import sys
 from pathlib import Path
 
 import pytest
+from launcher_variables import LAUNCHER_VARIABLES
 
 from hpc_dl.core import run_files
-from hpc_dl.core.launcher_env import ATTACH, LAUNCHER_VARIABLES, RUN_DIR, STARTED_BEFORE
+from hpc_dl.core.launcher_env import ATTACH, RUN_DIR, STARTED_BEFORE
 
 pytestmark = pytest.mark.system
 

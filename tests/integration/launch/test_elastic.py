@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 from launches import TIMEOUT, Launch, Start, command, lend_hosts
+from network_hosts import Hosts
 
 from hpc_dl.comm.tcp.roster import CONNECTION_BROKEN
-from hpc_dl.testing.hosts import Hosts
 
 pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
 

@@ -17,12 +17,12 @@ from launches import (
     lend_hosts,
     mpirun_with_left_files,
 )
+from network_hosts import Hosts
 
 from hpc_dl.errors import OptionError
 from hpc_dl.launch.driver.hosts import count_ranks
 from hpc_dl.launch.driver.job import START_ATTEMPTS
 from hpc_dl.launch.driver.mpirun import find_mpirun
-from hpc_dl.testing.hosts import Hosts
 
 pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
 

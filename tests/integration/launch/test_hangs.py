@@ -12,13 +12,13 @@ from pathlib import Path
 
 import pytest
 from launches import TIMEOUT, WAIT_FOR_GO, Launch, Outcome, Start, gone, lend_hosts, pids_of
+from network_hosts import Hosts
 from waiting import wait_until
 
 from hpc_dl.core import processes
 from hpc_dl.health.detector import MIN_TIMEOUT
 from hpc_dl.health.records import Hang, append_hang, read_hangs
 from hpc_dl.health.restarts import read_restarts
-from hpc_dl.testing.hosts import Hosts
 
 pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
 

@@ -7,13 +7,13 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
+import network_hosts as hosts
 import pytest
 from launches import lend_hosts
+from network_hosts import Hosts
 
 from hpc_dl.errors import MissingComponentError, OptionError
 from hpc_dl.launch.driver.mpirun import find_mpirun, start_environment
-from hpc_dl.testing import hosts
-from hpc_dl.testing.hosts import Hosts
 
 pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
 

@@ -92,60 +92,47 @@ def test_a_child_is_no_rank_unless_it_joins_instead_of_the_script(launch: Launch
     assert "rank 1 of a job has started this process, which is not a rank itself" in done.err
 
 
-#: Each stream is read by a worker that imports this script, and so calls ``init()`` again.
+#: The workers import this script again. They repeat ``init()`` only if it is at the top level.
 STREAMS = """
 import torch
 import hpc_dl.torch as hvd
 
-hvd.init()
-OF_THE_IMPORT = (hvd.rank(), hvd.size()) if CASES[0][1] == "import" else None
+def place():
+    return hvd.rank(), hvd.size(), hvd.local_rank(), hvd.local_size()
+
+if IS_AT_TOP or __name__ == "__main__":
+    hvd.init()
+OF_THE_IMPORT = place() if IS_AT_TOP else None
 
 class Stream(torch.utils.data.IterableDataset):
-    def __init__(self, asks):
-        self.asks = asks
-        self.share = (hvd.rank(), hvd.size())
-
     def __iter__(self):
-        rank, size = (hvd.rank(), hvd.size()) if self.asks is True else self.share
-        rank, size = OF_THE_IMPORT or (rank, size)
-        return iter(range(rank, 4, size))
+        yield str(OF_THE_IMPORT or place()) + str(place())
 
 if __name__ == "__main__":
-    for context, asks in CASES:
-        loader = hvd.DataLoader(Stream(asks), None, num_workers=1, multiprocessing_context=context)
-        print(context, list(loader))
+    kind = hvd.DataLoader if IS_OURS else torch.utils.data.DataLoader
+    print(*kind(Stream(), None, num_workers=1, multiprocessing_context=CONTEXT))
 """
-NO_RANK = "is not a rank, so hvd.rank() is 0 and hvd.size() is 1"
+
+
+def streams(context: str, is_ours: bool, is_at_top: bool) -> str:
+    return f"CONTEXT, IS_OURS, IS_AT_TOP = {context, is_ours, is_at_top}\n{STREAMS}"
 
 
 @pytest.mark.needs("torch")
 @pytest.mark.parametrize(
-    ("context", "asks"),
+    "case",
     [
-        ("forkserver", True),
-        ("spawn", "import"),
-        pytest.param("spawn", True, marks=pytest.mark.slow),
-        pytest.param("forkserver", "import", marks=pytest.mark.slow),
+        ("forkserver", False, True),
+        ("spawn", True, False),
+        pytest.param(("spawn", False, True), marks=pytest.mark.slow),
+        pytest.param(("forkserver", True, True), marks=pytest.mark.slow),
     ],
+    ids=str,
 )
-def test_a_loader_worker_that_asks_for_its_rank_warns(
-    launch: Launch, context: str, asks: object
-) -> None:
-    done = launch(f"CASES = [({context!r}, {asks!r})]\n{STREAMS}", options=("--timeout", 200))
+def test_a_loader_worker_knows_its_rank(launch: Launch, case: tuple[str, bool, bool]) -> None:
+    done = launch(streams(*case), options=("--timeout", 200))
     assert done.code == 0, done.err
-    assert done.out.count(f"{context} [0, 1, 2, 3]") == 2
-    assert done.err.count(NO_RANK) == 1, done.err
-
-
-@pytest.mark.slow
-@pytest.mark.needs("torch")
-def test_loader_workers_that_know_their_rank_do_not_warn(launch: Launch) -> None:
-    cases = [("fork", True), ("spawn", False)]
-    done = launch(f"CASES = {cases}\n{STREAMS}", options=("--timeout", 200))
-    assert done.code == 0, done.err
-    expected = {f"[{r}] {context} {[r, r + 2]}" for r in (0, 1) for context, _ in cases}
-    assert set(done.out.splitlines()) == expected
-    assert NO_RANK not in done.err
+    assert sorted(done.out.splitlines()) == [f"[{r}] " + 2 * str((r, 2, r, 2)) for r in (0, 1)]
 
 
 def run_as_child_of_rank_0(launch: Launch, folder: Path, program: str):
@@ -165,11 +152,12 @@ def run_as_child_of_rank_0(launch: Launch, folder: Path, program: str):
 
 @pytest.mark.slow
 @pytest.mark.needs("torch")
-def test_the_workers_of_a_child_program_do_not_warn(launch: Launch, tmp_path: Path) -> None:
-    cases = [("fork", True), ("spawn", True)]
-    done = run_as_child_of_rank_0(launch, tmp_path, f"CASES = {cases}\n{STREAMS}")
-    assert done.out == "[0] fork [0, 1, 2, 3]\n[0] spawn [0, 1, 2, 3]\n"
-    assert NO_RANK not in done.err
+@pytest.mark.parametrize("context", ["fork", "spawn"])
+def test_the_workers_of_a_child_program_are_alone(
+    launch: Launch, tmp_path: Path, context: str
+) -> None:
+    done = run_as_child_of_rank_0(launch, tmp_path, streams(context, False, True))
+    assert done.out == "[0] (0, 1, 0, 1)(0, 1, 0, 1)\n"
 
 
 @pytest.mark.needs("torch")

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 from launches import lend_hosts
+from network_hosts import Hosts
 
 from hpc_dl.launch.driver.mpirun import find_mpirun, start_environment
-from hpc_dl.testing.hosts import Hosts
 
 pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
 
@@ -37,7 +37,8 @@ root, redundancy, steps = Path(sys.argv[1]), sys.argv[2], int(sys.argv[3])
 world.init_framework("mpi")
 state = State(world.rank())
 disk = root / socket.gethostname()
-with Checkpointer(root / "shared", every_steps=1, node_local=disk, redundancy=redundancy) as saving:
+options = {"node_local": disk, "redundancy": redundancy, "may_change": ["positional"]}
+with Checkpointer(root / "shared", every_steps=1, **options) as saving:
     start = saving.track(state=state).restore() or 0
     for step in range(start, steps):
         state.shared += np.arange(300_000)

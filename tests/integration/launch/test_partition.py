@@ -10,9 +10,8 @@ from pathlib import Path
 
 import pytest
 from launches import lend_hosts
+from network_hosts import Hosts
 from waiting import wait_until
-
-from hpc_dl.testing.hosts import Hosts
 
 pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
 

@@ -10,11 +10,11 @@ import failing_training
 import pytest
 from failing_training import ECC, WATCHDOG, add_nvidia_smi, memory_cgroup
 from launches import TIMEOUT, Launch, Outcome, command, lend_hosts
+from network_hosts import Hosts
 
 from hpc_dl.health.memory import read_memory, read_oom_kill
 from hpc_dl.health.restarts import read_restarts
 from hpc_dl.launch.slurm import record
-from hpc_dl.testing.hosts import Hosts
 
 pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
 

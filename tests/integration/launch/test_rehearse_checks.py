@@ -133,7 +133,7 @@ def test_an_evaluation_that_cannot_be_judged_is_not_tested(rehearse, other):
 def test_torchs_sampler_with_workers_and_a_loop_that_breaks(rehearse):
     sampler = "torch.utils.data.DistributedSampler(held_out, hvd.size(), hvd.rank())"
     mistakes = {
-        'hvd.DataLoader(held_out, batch_size=64, remainder="uneven")': (
+        "hvd.DataLoader(held_out, batch_size=64)": (
             f"torch.utils.data.DataLoader(held_out, 8, sampler={sampler}, num_workers=1)"
         ),
         "counts[1] += len(y)\n": "counts[1] += len(y)\n        if counts[1] > 20: break\n",

@@ -209,7 +209,9 @@ def test_a_folder_without_checkpoints_is_an_error(tmp_path: Path, name: str) -> 
 
 
 def test_an_unknown_step_is_an_error_that_lists_the_steps(run: Path) -> None:
-    assert "unknown step 7; valid: 1, 2" in call("show", "--step", 7, run).stderr
+    assert (
+        "no checkpoint of step 7. Names: none; steps: 1, 2" in call("show", "--step", 7, run).stderr
+    )
 
 
 def test_checkpoints_on_a_node_are_listed_and_removed(tmp_path: Path) -> None:

@@ -9,6 +9,7 @@ import shutil
 import signal
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -33,6 +34,8 @@ pytestmark = pytest.mark.system
 
 
 NAN, INF = math.nan, math.inf
+#: These tests concern the checkpoints of a run that trains on after it has diverged.
+continuing = partial(Checkpointer, on_divergence="warn")
 
 
 def on_ranks(size: int, main: Callable[[], Any]) -> list[Any]:
@@ -61,7 +64,7 @@ def train(checkpoint: Checkpointer, p: Any, steps: int, bad: int = 0, value: flo
 
 def diverge(folder: Path, steps: int = 12, bad: int = 5, **options: Any) -> None:
     model = layer()
-    with Checkpointer(folder, **{"every_steps": 2, **options}).track(model=model) as checkpoint:
+    with continuing(folder, **{"every_steps": 2, **options}).track(model=model) as checkpoint:
         train(checkpoint, model.w, steps, bad)
 
 
@@ -86,7 +89,7 @@ def test_all_ranks_return_when_one_has_diverged(tmp_path, caplog, async_save, on
         name = f"w{rank * staged}"
         model, local = layer(name), tmp_path / f"node{rank}" if on_nodes else None
         options = {"keep": 1, "every_steps": 2, "async_save": async_save, "node_local": local}
-        with Checkpointer(folder, **options).track(model=model) as checkpoint:
+        with continuing(folder, **options).track(model=model) as checkpoint:
             train(checkpoint, model[name], steps, bad=5 * rank)
             return checkpoint.divergence, model[name].tolist()
 
@@ -109,7 +112,7 @@ def test_the_step_is_exact_even_without_a_save(tmp_path, dtype, value):
     model = layer(dtype=dtype)
     model.w.data += 30_000  # The sum overflows in float16, but every element is finite.
     optimizer = torch.optim.SGD(model.parameters())
-    with Checkpointer(tmp_path).track(optimizer=optimizer) as checkpoint:
+    with continuing(tmp_path).track(optimizer=optimizer) as checkpoint:
         train(checkpoint, model.w, 30, bad=29, value=value)
     assert read_divergence(tmp_path) == Divergence(29, 29, "optimizer/param_groups/0/0")
 
@@ -126,7 +129,7 @@ def test_a_non_finite_gradient_brings_the_next_scan_forward(tmp_path, monkeypatc
     """Only once for consecutive steps. A ``GradScaler`` discards such gradients."""
     monkeypatch.setattr(divergence, "scan_seconds", lambda _: 1e6)
     model, made, scan = layer(), [], divergence.Scan.__init__
-    with Checkpointer(tmp_path).track(model=model) as checkpoint:
+    with continuing(tmp_path).track(model=model) as checkpoint:
         monkeypatch.setattr(divergence.Scan, "__init__", lambda *a: made.append(scan(*a)))
         for step in range(1, 13):
             model.zero_grad()
@@ -151,7 +154,7 @@ def test_intended_infinities_are_not_a_divergence(tmp_path, caplog):
             train(checkpoint, model.w, steps)
     assert saved_steps(tmp_path) == {8: True, 6: True, 4: True}
     assert not [record for record in caplog.records if record.levelno >= logging.WARNING]
-    with Checkpointer(tmp_path / "new").track(model=model) as checkpoint:
+    with continuing(tmp_path / "new").track(model=model) as checkpoint:
         train(checkpoint, model.transitions, 3, bad=2)
     assert checkpoint.divergence == Divergence(2, 2, "model/transitions")
 
@@ -162,7 +165,7 @@ def test_a_checkpoint_with_broken_buffers_displaces_no_other(tmp_path, name, val
     model.register_buffer("codebook", torch.zeros(2))
     model.register_buffer("lowest", torch.zeros(2))
     model.register_buffer("scratch", torch.zeros(2), persistent=False)
-    with Checkpointer(tmp_path, keep=1, every_steps=2).track(model=model) as checkpoint:
+    with continuing(tmp_path, keep=1, every_steps=2).track(model=model) as checkpoint:
         model.lowest.fill_(INF)
         model.scratch.fill_(NAN)
         train(checkpoint, getattr(model, name), 12, bad=5, value=value)
@@ -201,7 +204,7 @@ def test_a_diverged_run_does_not_ask_to_be_requeued(tmp_path):
     handlers = {number: signal.signal(number, signal.SIG_DFL) for number in SIGNALS}
     try:
         model = layer()
-        checkpoint = Checkpointer(tmp_path, every_steps=2).track(model=model)
+        checkpoint = continuing(tmp_path, every_steps=2).track(model=model)
         train(checkpoint, model.w, 5, bad=3)
         os.kill(os.getpid(), signal.SIGUSR1)
         with pytest.raises(TrainingDivergedError, match="at step 3"):

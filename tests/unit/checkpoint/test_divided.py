@@ -277,12 +277,12 @@ class Redistributed(Stream):
 
 @pytest.mark.parametrize("few_ranks", [16, 1], ids=["small", "large"])
 @pytest.mark.parametrize("is_sharded", [False, True])
-def test_state_that_differs_between_ranks_is_named_on_another_size(
-    tmp_path: Path, is_sharded: bool, few_ranks: int, monkeypatch, caplog
+def test_state_that_differs_between_ranks_is_refused_on_another_size(
+    tmp_path: Path, is_sharded: bool, few_ranks: int, monkeypatch
 ) -> None:
     monkeypatch.setattr("hpc_dl.checkpoint.restoring.restore.FEW_RANKS", few_ranks)
 
-    def warnings_on(size: int) -> list[str]:
+    def start(size: int, *may_change: str) -> None:
         def main(rank: int) -> None:
             things = {
                 "position": Stream({"at": [1, rank // 2]}),  # Only the last rank differs.
@@ -296,23 +296,23 @@ def test_state_that_differs_between_ranks_is_named_on_another_size(
             things["run"]._steps = rank
             if not is_sharded:
                 del things["alike"].state[f"only {rank}"]
-            with Checkpointer(tmp_path).track(**things) as checkpoint:
+            with Checkpointer(tmp_path, may_change=may_change).track(**things) as checkpoint:
                 if checkpoint.restore() is None:
                     checkpoint.save(1)
                 assert things["progress"] == {"best": rank if size == 3 else 0}
 
-        caplog.clear()
         on_ranks(size, main)
-        return [text for text in caplog.messages if "differed" in text]
 
-    assert warnings_on(3) == warnings_on(3) == []
+    start(3)
+    start(3)
     for size in (1, 2, 4):
-        (warning,) = warnings_on(size)
-        assert "of momentum, position, progress differed between the 3 ranks" in warning
-        assert "(momentum/0; position/at; progress/best)" in warning
+        with pytest.raises(CheckpointError, match=r"=momentum,position,progress, or") as error:
+            start(size, "*")
+        assert all(x in str(error.value) for x in ("momentum/0", "position/at", "progress/best"))
+        start(size, "momentum", "position", "progress")
 
 
-def test_a_position_in_a_ranks_data_is_named_even_if_all_had_the_same(tmp_path: Path, caplog):
+def test_a_position_in_a_ranks_data_is_refused_even_if_all_had_the_same(tmp_path: Path):
     from torch.utils.data import Sampler
 
     class Indices(Stream, Sampler):
@@ -323,6 +323,7 @@ def test_a_position_in_a_ranks_data_is_named_even_if_all_had_the_same(tmp_path: 
             if checkpoint.restore() is None:
                 checkpoint.save(1)
 
-    for size, count in ((2, 0), (2, 0), (3, 1)):
-        on_ranks(size, main)
-        assert caplog.text.count("indices was saved on another world size") == count
+    on_ranks(2, main)
+    on_ranks(2, main)
+    with pytest.raises(CheckpointError, match="'indices' is a position in their division"):
+        on_ranks(3, main)

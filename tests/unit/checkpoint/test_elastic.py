@@ -11,6 +11,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from thread_members import MemberKilled
 from waiting import wait_until
 
 from hpc_dl.checkpoint import Checkpointer, Interrupted, Store
@@ -29,7 +30,6 @@ from hpc_dl.data import ArrayImages, ShardedSampler
 from hpc_dl.jobs.training import TrainingPlan, session
 from hpc_dl.jobs.training.session import Saving
 from hpc_dl.observe import read_metrics
-from hpc_dl.testing.members import MemberKilled
 from hpc_dl.world import state
 
 pytestmark = pytest.mark.system

@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 import pytest
 from elastic_ranks import Job, kill
+from thread_members import MemberKilled
 
 from hpc_dl.checkpoint import Checkpointer, Interrupted, Store
 from hpc_dl.checkpoint.ranks.coordination import Ranks, RanksOverMessages
@@ -17,7 +18,6 @@ from hpc_dl.comm.elastic.communicator import ElasticCommunicator
 from hpc_dl.comm.tcp.member import Member
 from hpc_dl.data import ShardedSampler
 from hpc_dl.errors import CheckpointError, OptionError, TooFewRanksError
-from hpc_dl.testing.members import MemberKilled
 from hpc_dl.world import elastic, membership
 
 pytestmark = pytest.mark.system

@@ -55,12 +55,12 @@ def test_the_files_of_lost_nodes_are_rebuilt(
     steps = 1
     cluster.run(range(nodes), steps)
     for gone in itertools.combinations(range(nodes), lost):
-        shutil.rmtree(cluster.shared)
+        cluster.lose_shared_checkpoints()
         for node in gone:
             shutil.rmtree(cluster.disk(node))
         check(cluster.run(range(nodes), steps + 1), steps, steps + 1)
         steps += 1
-    assert "shared is empty, so the run resumes" in caplog.text
+    assert "shared has no checkpoint, so the run resumes" in caplog.text
 
 
 def files_of(folder: Path) -> dict[str, bytes]:
@@ -82,7 +82,7 @@ def test_damaged_files_are_rebuilt(
 ) -> None:
     cluster = Cluster(tmp_path, "partner")
     cluster.run(range(2), 1, per_node=2)
-    shutil.rmtree(cluster.shared)
+    cluster.lose_shared_checkpoints()
     (path,) = cluster.disk(1).glob(f"*/step-*/{name}")
     whole = path.read_bytes()
     path.write_bytes(whole[:-1] + bytes([whole[-1] ^ 1]))
@@ -98,7 +98,7 @@ def test_nodes_may_come_in_another_order(
 ) -> None:
     cluster = Cluster(tmp_path, redundancy)
     cluster.run(range(4), 1)
-    shutil.rmtree(cluster.shared)
+    cluster.lose_shared_checkpoints()
     check(cluster.run(nodes, 3), 1, 3)
 
 
@@ -109,7 +109,7 @@ def test_another_number_of_ranks_gets_the_states_of_all(
     """Also where lost nodes are not replaced, and where there are new ones."""
     cluster = Cluster(tmp_path, "rs:k=2")
     cluster.run(range(4), 1, per_node=2)
-    shutil.rmtree(cluster.shared)
+    cluster.lose_shared_checkpoints()
     for start, weights in Cluster(tmp_path).run(nodes, 1, per_node):
         assert start == 1
         np.testing.assert_array_equal(weights.shared, straight(0, 1).shared)
@@ -120,7 +120,7 @@ def test_another_number_of_ranks_gets_the_states_of_all(
 
 def test_one_node_restores_the_checkpoint_of_two(tmp_path: Path) -> None:
     Cluster(tmp_path, "partner").run(range(2), 1)
-    shutil.rmtree(tmp_path / "shared")
+    Cluster(tmp_path).lose_shared_checkpoints()
     ((start, weights),) = Cluster(tmp_path).run([1], 1)
     assert start == 1
     assert [len(state) for state in weights.of_ranks] == [100, 200]
@@ -230,7 +230,7 @@ def test_the_copies_of_a_former_run_with_the_same_path_are_ignored(
     shutil.rmtree(next(cluster.shared.glob("step-000000004.*")))
     (tmp_path / "submit.json").write_text('{"run_id": "continued"}')
     check(cluster.run([0], 5), 4, 5)
-    shutil.rmtree(cluster.shared)
+    cluster.lose_shared_checkpoints()
     check(cluster.run([0], 5), 5, 5)
 
 
@@ -347,5 +347,5 @@ def test_without_messages_between_ranks(
             cluster.run(range(2), 1)
     else:
         cluster.run(range(2), 1)
-        shutil.rmtree(cluster.shared)
+        cluster.lose_shared_checkpoints()
         check(cluster.run([1, 0], 2), 1, 2)

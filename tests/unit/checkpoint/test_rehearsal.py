@@ -37,7 +37,7 @@ def rehearse(tmp_path, monkeypatch):
         ("average late --steps 20", 1, "checkpoint.track(average=average)"),
         ("target", 1, "checkpoint.track(target=agent.target)"),
         ("copies", 1, "checkpoint.track(extra=extra)"),
-        ("sampler", 1, "Likely cause: the ShardedSampler of the training loop is not tracked"),
+        ("sampler", 1, "checkpoint.track(sampler=sampler)"),
         ("rng", 1, "model/0.weight"),
         ("progress", 1, "checkpoint.track(progress=progress"),
         ("progress jitter", 1, "first differs after step 18"),

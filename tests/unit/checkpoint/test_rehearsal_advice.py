@@ -124,12 +124,16 @@ def test_a_scheduler_of_the_first_epoch():
             },
             "fetches a batch ahead",
         ),
-        ({"loader.epochs(2)": "range(2)"}, "loader.epochs(epochs)"),
         ({", loader=loader": ""}, "track(loader=loader)"),
     ],
 )
 def test_other_mistakes_with_the_data(mistake, phrase):
     follow_advice(SCRIPT, mistake, [phrase])
+
+
+@pytest.mark.slow
+def test_a_loop_that_is_refused_at_once_gets_that_remedy():
+    follow_advice(SCRIPT, {"loader.epochs(2)": "range(2)"}, ["loader.epochs(epochs)"], code=2)
 
 
 @pytest.mark.slow

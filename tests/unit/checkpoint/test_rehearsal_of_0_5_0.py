@@ -49,9 +49,6 @@ EDITS = {
     | {
         ".step()\n        #": ".step()\n                if batch.equal(data[4:6]): break\n        #"
     },
-    "an ignored remainder": {
-        "data, 2, shuffle=True": "Stream(), 2, rank=0, size=2, remainder='drop'"
-    },
     "samples with a clock": {
         "data, 2, shuffle=True": "Stream(), 2, collate_fn=lambda x: torch.stack([*x[0][:1]])",
         "iter(data)": "((x, time.time()) for x in data)",

@@ -13,7 +13,7 @@ from hpc_dl.core.launcher_env import SAVE_SIGNAL
 def test_the_requests_of_many_nodes_leave_time_to_train(tmp_path, monkeypatch):
     saved, skipped, monotonic = [], [], time.monotonic
 
-    def save(_self, step):
+    def save(_self, step, is_explicit):
         saved.append(step)
         skipped.append(100)
 

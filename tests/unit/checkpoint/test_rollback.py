@@ -206,7 +206,7 @@ def test_stop_saves_nothing_after_the_offending_step(tmp_path, fault, text):
 def test_warn_logs_a_spike_once_and_continues(tmp_path, caplog):
     Training({15: "spike"}).run(tmp_path, on_divergence="warn")
     assert caplog.text.count("the loss spiked") == 1
-    assert Store(tmp_path).entries()[0].step == 35
+    assert Store(tmp_path).entries()[0].step == 36
     assert read_divergence(tmp_path) is None
 
 
@@ -278,7 +278,7 @@ def test_another_world_size_drops_the_batches_that_hold_the_same_samples():
     skip_list.spans = [Span("sampler", 0, 8, 16)]
     sampler = ShardedSampler(24, 0, 3, 2, shuffle=False)
     sampler.use_skip_list(skip_list, "sampler")
-    assert list(sampler.count(sampler.batches)) == [[0, 3], [18, 21]]
+    assert list(sampler.count(sampler.batches)) == [[0, 1], [18, 19]]
     assert len(list(sampler.count(sampler.batches))) == 4
 
 

@@ -206,11 +206,10 @@ def test_a_named_tuple_whose_class_is_unknown_keeps_its_fields(tmp_path: Path) -
     assert holder.state._asdict() == {"a": 1, "b": 2}
 
 
-@pytest.mark.parametrize(("state", "schema"), [({"a": (1, torch.eye(2))}, 1), ({"a": {1}}, 4)])
-def test_only_the_new_types_need_a_new_release(tmp_path: Path, state: Any, schema: int) -> None:
-    save(tmp_path, holder=Holder(state))
+def test_the_newest_schema_is_always_written(tmp_path: Path) -> None:
+    save(tmp_path, holder=Holder({"a": (1, torch.eye(2))}))
     (manifest,) = tmp_path.glob("*/manifest.json")
-    assert json.loads(manifest.read_text())["schema"] == schema
+    assert json.loads(manifest.read_text())["schema"] == 4
 
 
 def test_code_stays_as_the_script_has_built_it(tmp_path: Path, caplog) -> None:

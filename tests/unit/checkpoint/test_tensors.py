@@ -19,7 +19,7 @@ from safetensors.torch import load_file, save_file
 
 from hpc_dl.arrays import type_named
 from hpc_dl.checkpoint.format.files import digest_of
-from hpc_dl.checkpoint.format.tensors import TYPES, is_ml_dtype, read_tensors, write_tensors
+from hpc_dl.checkpoint.format.tensors import TYPES, TensorFile, is_ml_dtype, write_tensors
 from hpc_dl.errors import CheckpointError
 
 pytestmark = pytest.mark.system
@@ -37,6 +37,13 @@ arrays = st.one_of(
         lambda dtype: hnp.arrays(f"u{dtype.itemsize}", shapes).map(lambda x: x.view(dtype))
     ),
 )
+
+
+def read_tensors(path: Path, names: set[str] | None = None) -> tuple[dict, dict[str, str]]:
+    """Read a file's arrays, or only those in ``names``, and its header's metadata."""
+    with TensorFile(path) as file:
+        chosen = [name for name in file.locations if names is None or name in names]
+        return {name: file.read(name) for name in chosen}, file.metadata
 
 
 @pytest.fixture(scope="module")

@@ -102,7 +102,7 @@ def test_a_stop_is_soon_and_resumes_exactly(tmp_path: Path, strategy: str) -> No
 def test_saves_keep_their_interval(tmp_path: Path, interval: dict[str, Any]) -> None:
     on_ranks(2, lambda _: Training(tmp_path, **interval).run(45))
     first, *later = sorted(entry.step for entry in Store(tmp_path).entries())
-    assert later == [first + 13, first + 26]
+    assert later == [first + 13, first + 26, 45]
 
 
 @pytest.mark.parametrize(

@@ -5,11 +5,11 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from launcher_variables import LAUNCHER_VARIABLES
 
 from hpc_dl.cli import doctor
 from hpc_dl.cli.doctor import Finding, run_checks
 from hpc_dl.comm import cuda_builds
-from hpc_dl.core.launcher_env import LAUNCHER_VARIABLES
 from hpc_dl.errors import LaunchError, MissingComponentError
 from hpc_dl.health.devices import Gpu
 from hpc_dl.horovod_build import installed, toolchain

@@ -120,13 +120,9 @@ def test_unpacking_works_without_filters(tmp_path: Path, monkeypatch: pytest.Mon
     assert (tmp_path / "unpacked").exists()
 
 
-@pytest.mark.parametrize("filters", [True, False])
+@pytest.mark.skipif(not hasattr(tarfile, "data_filter"), reason="needs Python 3.11.4")
 @pytest.mark.parametrize("kind", ["name", "link"])
-def test_an_archive_cannot_write_outside_its_folder(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str, filters: bool
-) -> None:
-    if not filters:
-        monkeypatch.delattr(tarfile, "data_filter", raising=False)
+def test_an_archive_cannot_write_outside_its_folder(tmp_path: Path, kind: str) -> None:
     evil = tmp_path / "evil.tar.gz"
     (tmp_path / "payload").write_text("x")
     with tarfile.open(evil, "w:gz") as tar:

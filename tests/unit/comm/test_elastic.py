@@ -10,6 +10,7 @@ from unittest.mock import Mock
 
 import numpy as np
 import pytest
+from thread_members import MemberKilled, run_elastic_members
 from waiting import wait_until
 
 from hpc_dl.comm import Op
@@ -21,7 +22,6 @@ from hpc_dl.comm.tcp.communicator import TcpCommunicator
 from hpc_dl.comm.tcp.member import Member
 from hpc_dl.comm.tcp.roster import Roster
 from hpc_dl.errors import HpcDlError
-from hpc_dl.testing.members import MemberKilled, run_elastic_members
 from hpc_dl.world.collectives import alltoall_start, broadcast_object, broadcast_start
 from hpc_dl.world.group import Group
 from hpc_dl.world.membership import leaving_members
@@ -93,7 +93,7 @@ def test_what_was_broadcast_at_the_start_outlives_those_ranks() -> None:
     first, _ = start(0, 7, 8)
     second, received = start(roster.reserve_number(), 0, 0)
     assert received == [7, 8]
-    joins = threading.Thread(target=second.join)
+    joins = threading.Thread(target=second.wait_for_admission)
     joins.start()
     assert wait_until(lambda: bool(first.view().waiting), 10)
     first.change_members()

@@ -9,12 +9,12 @@ from types import ModuleType, SimpleNamespace
 from typing import NamedTuple
 
 import pytest
+from launcher_variables import LAUNCHER_VARIABLES
 
 from hpc_dl.comm import Choice, SerialCommunicator, choice, choose, factory, make
 from hpc_dl.comm.choice import HorovodBuild, has_gpu, installed_horovod
 from hpc_dl.comm.mpi import cuda
 from hpc_dl.core import import_hooks
-from hpc_dl.core.launcher_env import LAUNCHER_VARIABLES
 from hpc_dl.errors import LaunchError, MissingComponentError, OptionError
 
 TORCH_ONLY = HorovodBuild(frozenset({"torch"}), nccl=False)

@@ -8,6 +8,7 @@ from functools import partial
 
 import numpy as np
 import pytest
+from thread_members import MemberOnNode
 from waiting import wait_until
 
 from hpc_dl.comm.elastic.communicator import ElasticCommunicator
@@ -22,7 +23,6 @@ from hpc_dl.strategies.messages import MessageChannel
 from hpc_dl.strategies.server import protocol
 from hpc_dl.strategies.server.client import SnapshotSender
 from hpc_dl.strategies.server.placement import ProcessServers
-from hpc_dl.testing.members import MemberOnNode
 
 pytestmark = pytest.mark.system
 

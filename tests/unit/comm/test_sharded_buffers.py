@@ -6,6 +6,7 @@ import time
 
 import numpy as np
 import pytest
+from thread_members import MemberKilled, run_members
 
 from hpc_dl.comm import Op
 from hpc_dl.comm.mailbox import PeerFailedError
@@ -13,7 +14,6 @@ from hpc_dl.comm.sharded_buffers import Buffer, HostShards
 from hpc_dl.comm.tcp.communicator import TcpCommunicator
 from hpc_dl.comm.tcp.member import Member
 from hpc_dl.comm.threads import ThreadsCommunicator, run_threads
-from hpc_dl.testing.members import MemberKilled, run_members
 
 
 def place_on_nodes(comm: ThreadsCommunicator, size: int) -> None:

@@ -13,7 +13,7 @@ from hpc_dl.comm import abort
 from hpc_dl.comm.tcp.peer_connections import PeerConnections
 from hpc_dl.comm.tcp.roster import Peer
 from hpc_dl.comm.torch import failures
-from hpc_dl.comm.torch.communicator import FailureListener
+from hpc_dl.comm.torch.communicator import JobRanks
 from hpc_dl.comm.torch.failures import FailureNotices
 from hpc_dl.comm.torch.store import JobIdentity, dist
 
@@ -82,7 +82,7 @@ def test_a_notice_is_routed_around_a_rank_that_does_not_answer(
 def test_a_listener_can_be_created_from_a_job(exits: list[threading.Thread]) -> None:
     store = dist.HashStore()
     with ThreadPoolExecutor(2) as pool:
-        ranks = list(pool.map(FailureListener, [JobIdentity(store, rank, 2) for rank in range(2)]))
+        ranks = list(pool.map(JobRanks, [JobIdentity(store, rank, 2) for rank in range(2)]))
     try:
         abort.before_end[0]()
         assert wait_until(lambda: len(exits) == 1, 30)

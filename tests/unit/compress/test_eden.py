@@ -167,13 +167,14 @@ def test_it_is_offered_only_where_it_has_held(name, holds):
 
 
 @pytest.mark.parametrize("spec", ["fp16", "int4", "powersgd:rank=4", "topk"])
-def test_auto_keeps_the_choice_of_an_earlier_release(spec):
+def test_auto_chooses_again_if_the_stored_choice_is_no_candidate(spec, caplog):
     def main(comm):
         selector = CompressionSelector(Group(comm), policy_of("auto"))
         selector.load_state_dict({CHOICE_KEY: {"chosen": np.array(make(spec).describe())}})
-        return selector.policy
+        return selector.deciding
 
-    assert run_threads(2, main) == [policy_of(spec)] * 2
+    assert run_threads(2, main) == [True] * 2
+    assert "choosing again" in caplog.text
 
 
 @pytest.mark.parametrize("option", ["bits=3", "average_bits=0"])

@@ -6,11 +6,11 @@ The environments are those of real ranks, without the variables that say nothing
 from typing import NamedTuple
 
 import pytest
+from launcher_variables import LAUNCHER_VARIABLES
 
 from hpc_dl.comm import choice
 from hpc_dl.comm.choice import HorovodBuild, choose
 from hpc_dl.core.launcher_env import (
-    LAUNCHER_VARIABLES,
     find_launcher,
     find_outer_launchers,
     find_place,

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from launcher_variables import LAUNCHER_VARIABLES
 
 from hpc_dl import world
 from hpc_dl.comm.tcp.member import Member
@@ -22,7 +23,6 @@ from hpc_dl.core.key_file import SECRET_FILE, find_key
 from hpc_dl.core.launcher_env import (
     EXPECTED_SIZE,
     LAUNCH_SECRET,
-    LAUNCHER_VARIABLES,
     ROSTER_SECRET,
     SUPERVISOR_SECRET,
 )

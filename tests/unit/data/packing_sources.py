@@ -69,7 +69,7 @@ def samples(out: Path, split: str = "train") -> list[dict[str, Any]]:
     manifest, found = read_manifest(out), []
     for shard in manifest.shards(split):
         with ShardFile(out, shard) as file:
-            for key, members in file.read_range(0, len(file)):
+            for key, members in map(file.read, range(len(file))):
                 names = {column.suffix_in(members): column.name for column in manifest.columns}
                 found.append({"key": key, **{names[s]: members[s] for s in members}})
     return found

@@ -232,7 +232,7 @@ def test_a_weight_that_asks_to_train_on_a_user_is_named(weight, words, tmp_path,
 
 
 def test_the_job_names_a_column_of_weights(words, tmp_path: Path, caplog) -> None:
-    rows = [{"messages": turns("a", "b"), "weight": weight} for weight in (0, 1)]
+    rows = [{"messages": turns("a", "b"), "weight": weight} for weight in (0.5, 1)]
     through_job(save(tmp_path / "a.jsonl", rows), words)
     assert sum("'weight'" in text for text in caplog.messages) == 1
 

@@ -154,7 +154,7 @@ def test_a_data_set_without_training_images_is_refused(folder: Path) -> None:
         find_splits(folder / "nothing")
 
 
-def test_ranks_share_one_listing(folder: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_ranks_share_one_listing(folder: Path) -> None:
     """A rank that lacks a file names it, and keeps the numbers of the others."""
     listing = list_images(folder)
     missing = folder / listing.paths[1]
@@ -162,8 +162,9 @@ def test_ranks_share_one_listing(folder: Path, caplog: pytest.LogCaptureFixture)
     found = image_folder(folder, 16, listing=listing)
     assert len(found) == 5
     assert found.batch(np.array([4])).labels.tolist() == [1]
-    found.batch(np.array([1]))
-    assert f"{missing}: cannot be decoded" in caplog.text
+    with pytest.raises(DataError, match="falsify an evaluation") as raised:
+        found.batch(np.array([1]))
+    assert f"{missing}: cannot be decoded" in str(raised.value)
 
 
 def test_an_image_folder_that_has_decoded_can_be_pickled(folder: Path) -> None:
@@ -233,19 +234,20 @@ def test_a_broken_image_is_replaced_by_the_next(
     folder: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     """With its label; and training continues."""
-    found = image_folder(folder, 16)
+    found = image_folder(folder, 16, augment=True)
     broken = folder / found.listing.paths[1]
     broken.write_bytes(broken.read_bytes()[:60])
     for _ in range(2):
         images, labels = found.batch(np.array([0, 1]))
         assert labels.tolist() == [0, 1]
-        np.testing.assert_array_equal(images[1], found.batch(np.array([2])).images[0])
     (record,) = caplog.records
+    broken.write_bytes((folder / found.listing.paths[2]).read_bytes())
+    np.testing.assert_array_equal(images[1], found.batch(np.array([1])).images[0])
     assert str(broken) in record.getMessage()
 
 
 def test_a_data_set_of_broken_images_is_refused(folder: Path) -> None:
-    found = image_folder(folder, 16)
+    found = image_folder(folder, 16, augment=True)
     for path in found.listing.paths:
         (folder / path).unlink()
     for _ in range(2):

@@ -67,7 +67,8 @@ def test_a_table_is_read_the_same_however_it_is_saved(seed: int, tmp_path: Path)
         encoding = generator.choice(["utf-8", "utf-8-sig", "utf-16", "utf-16-be", "cp1252"])
         content = text.getvalue().encode(encoding)
         path = write(tmp_path / "a.csv", gzip.compress(content) if case % 7 == 0 else content)
-        found = rows_of(path, shard_size=generator.choice([4, 400, 10**6]))
+        given = encoding if encoding in ("utf-16-be", "cp1252") else "utf-8"  # These have no mark.
+        found = rows_of(path, shard_size=generator.choice([4, 400, 10**6]), encoding=given)
         assert json.dumps(found) == json.dumps(rows), (case, text.getvalue())
 
 
@@ -89,7 +90,7 @@ def test_a_table_is_read_the_same_however_it_is_saved(seed: int, tmp_path: Path)
         ("town,2019,2020\nx,1,2\n", {}, [{"town": "x", "2019": 1, "2020": 2}], ""),
         ('a\tb\n"x" y\t1\n', {}, [{"a": '"x" y', "b": 1}], "quotation marks are kept"),
         ("Sales\n\na,b\n1,2\n", {}, [{"a": 1, "b": 2}], "starts at line 3"),
-        ("a\né\n".encode("cp1252"), {}, [{"a": "é"}], "Windows-1252"),
+        ("a\né\n".encode("cp1252"), {"encoding": "cp1252"}, [{"a": "é"}], ""),
         ("a\n犬\n".encode("shift_jis"), {"encoding": "shift_jis"}, [{"a": "犬"}], ""),
         ("a,b\n1,2\nTotal,2\n", {}, [{"a": 1, "b": 2}, "line 3: is a row of totals"], ""),
         (

@@ -58,13 +58,13 @@ def test_the_index_has_the_offsets_of_the_headers(out: Path) -> None:
     with tarfile.open(out / shard.path) as archive:
         assert np.load(out / shard.index)[:-1].tolist() == [each.offset for each in archive]
     with ShardFile(out, shard) as file:
-        assert file.read(2) == Sample("s2", {"bin": b"\2" * 512}) == file.read_range(1, 3)[1]
+        assert file.read(2) == Sample("s2", {"bin": b"\2" * 512})
 
 
 def test_adjacent_samples_never_have_one_key(tmp_path: Path) -> None:
     manifest = write_packed(tmp_path, [], {"train": [Sample("a", {"txt": b""})] * 4})
     with ShardFile(tmp_path, manifest.shards()[0]) as file:
-        keys = [sample.key for sample in file.read_range(0, 4)]
+        keys = [sample.key for sample in map(file.read, range(4))]
     assert all(one != other for one, other in pairwise(keys))
 
 

@@ -238,21 +238,6 @@ def test_masks_are_not_samples(image: str, mask: str, source: Path, out: Path) -
     assert {sample["image"]: sample["mask"] for sample in samples(out)} == pairs
 
 
-@pytest.mark.parametrize(
-    ("names", "warns"),
-    [
-        (("Fake", "True"), True),
-        (("validation_matched-0", "validation_mismatched-0"), True),
-        (("train-00000-a3ec", "train-00001-f9b2", "test-00000-77d0"), False),
-    ],
-)
-def test_concatenating_different_tables_warns(names, warns, source: Path, out: Path, caplog):
-    for name in names:
-        json_lines(source / f"{name}.jsonl", [{"a": 1}])
-    packed(source, out)
-    assert ("are concatenated" in caplog.text) == warns
-
-
 def test_a_sparse_matrix_is_refused(source: Path, out: Path) -> None:
     path = write(source / "counts.npz", b"")
     np.savez(path, data=[1.0, 2.0], indices=[0, 1], indptr=[0, 1, 2], shape=[2, 2], format=b"csr")

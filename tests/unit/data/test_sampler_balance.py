@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 from hypothesis import assume, given
 from hypothesis import strategies as st
+from thread_members import run_elastic_members, run_members
 
 from hpc_dl import world
 from hpc_dl.comm import Choice, Communicator, run_threads
@@ -19,7 +20,6 @@ from hpc_dl.data import ShardedSampler, permutation
 from hpc_dl.data.sampling import speed
 from hpc_dl.data.sampling.batch_split import Balance, Division, parse_balance
 from hpc_dl.errors import OptionError
-from hpc_dl.testing.members import run_elastic_members, run_members
 from hpc_dl.world.state import World, _thread_worlds
 
 pytestmark = pytest.mark.system

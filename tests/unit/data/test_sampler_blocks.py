@@ -66,10 +66,11 @@ def shards_read(samplers: list[ShardedSampler], nodes: list[int], each: int) -> 
 def test_each_sample_comes_once_however_often_ranks_nodes_and_blocks_change(
     shards: list[int], starts: list[Any], shuffle: bool, global_batch: bool
 ) -> None:
-    before, used = ranks_on([0], shards, shuffle=shuffle), list[int]()
+    options = {"shuffle": shuffle, "remainder": "uneven"}
+    before, used = ranks_on([0], shards, **options), list[int]()
     for nodes, batch, steps, fixed in [*starts, ([0, 1], 5, 1000, False)]:
         blocks = {"fixed": fixed, "block": batch - 4}
-        new = ranks_on(nodes, shards, batch, blocks, shuffle=shuffle, global_batch=global_batch)
+        new = ranks_on(nodes, shards, batch, blocks, global_batch=global_batch, **options)
         before = resumed(new, before)
         if not before[0].epoch:
             used += train(before, steps)
@@ -77,9 +78,9 @@ def test_each_sample_comes_once_however_often_ranks_nodes_and_blocks_change(
 
 
 @settings(max_examples=50)
-@given(SHARDS, NODES, st.integers(0, 6), st.sampled_from(["uneven", "drop", "pad"]))
+@given(SHARDS, NODES, st.integers(0, 6), st.sampled_from([None, "uneven", "drop", "pad"]))
 def test_on_the_same_nodes_a_resumed_epoch_is_the_uninterrupted_one(
-    shards: list[int], nodes: list[int], steps: int, remainder: str
+    shards: list[int], nodes: list[int], steps: int, remainder: str | None
 ) -> None:
     whole, first, second = (ranks_on(nodes, shards, remainder=remainder) for _ in range(3))
     used = train(first, min(steps, max(0, first[0].steps - 1)))
@@ -97,7 +98,7 @@ def test_each_sample_comes_once_while_ranks_are_lost_and_join(
     shards: list[int], size: int, batch: int, events: list[tuple[str, int]]
 ) -> None:
     blocks, n = Blocks(shards, 3, 2, lambda member: member // 2), sum(shards)
-    job = Job(size, samples=n, batch_size=batch, blocks=blocks)
+    job = Job(size, samples=n, batch_size=batch, blocks=blocks, remainder="uneven")
     events, used, epoch, largest = list(events), Counter[int](), 0, size
     while epoch < 2:
         samples = job.step(*(events.pop() if events else ("", 0)))
@@ -137,6 +138,15 @@ def test_nodes_share_only_shards_on_borders_also_after_a_change(nodes: list[int]
     assert sum(map(len, shards_read(fewer, [0, 1, 1], 100))) <= 24 + 1
     train(samplers, 1000)
     assert shards_read(samplers, nodes, 100) != first
+
+
+@pytest.mark.parametrize("each", [40, 41, 42, 43, 44])
+def test_nodes_keep_to_their_shards_in_the_spread_last_steps(each: int) -> None:
+    samplers = ranks_on([0, 1, 2], [each] * 3, 8, blocks={"fixed": True})
+    for node, sampler in enumerate(samplers):
+        assert sorted(np.concatenate(list(sampler.batches))) == [
+            *range(node * each, (node + 1) * each)
+        ]
 
 
 def test_fixed_nodes_read_their_home_shards_in_another_order_in_each_epoch() -> None:

@@ -12,6 +12,7 @@ import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from thread_members import run_elastic_members
 
 from hpc_dl.comm import Communicator, run_threads
 from hpc_dl.core.skip_list import SkipList
@@ -19,7 +20,6 @@ from hpc_dl.data import Blocks, PackedDataset, PackedLoader, ShardedSampler
 from hpc_dl.data.sampling import costs as by_cost
 from hpc_dl.data.sampling import partition
 from hpc_dl.errors import OptionError
-from hpc_dl.testing.members import run_elastic_members
 from unit.data.test_packed_reader import numbered
 from unit.data.test_sampler_balance import begin_world_of_thread
 from unit.data.test_sampler_elastic import EVENT, Job
@@ -127,6 +127,7 @@ def test_a_budget_holds_and_all_ranks_take_every_step(
 def test_resuming_is_exact_and_uses_each_sample_once_on_any_size(
     costs: list[int], size: int, other: int, batching: dict, stop: int, nodes: int
 ) -> None:
+    batching = {**batching, "remainder": "uneven"}
     whole, stopped = (job(costs, size, nodes, **batching) for _ in range(2))
     expected = train(whole)
     before = expected[:stop]
@@ -147,6 +148,7 @@ def test_an_elastic_job_uses_each_sample_once(
     costs: list[int], size: int, batching: dict, events: list[tuple[str, int]]
 ) -> None:
     batching = {"batch_size": 3} if "global_batch" in batching else batching
+    batching = {**batching, "remainder": "uneven"}
     ranks, used, epoch = Job(size, samples=len(costs), costs=costs, **batching), Counter[int](), 0
     while epoch < 2:
         before = dict(ranks.samplers)

@@ -74,14 +74,14 @@ class Job:
     st.integers(1, 5),
     st.integers(1, 7),
     st.lists(st.tuples(EVENT, st.integers(0, 9)), max_size=40),
-    st.sampled_from(["uneven", "drop", "pad"]),
+    st.sampled_from([None, "uneven", "drop", "pad"]),
 )
 def test_each_sample_is_used_once_in_an_epoch(
     n: int,
     size: int,
     batch_size: int,
     events: list[tuple[str, int]],
-    remainder: Literal["uneven", "drop", "pad"],
+    remainder: Literal["uneven", "drop", "pad"] | None,
 ) -> None:
     job = Job(size, samples=n, batch_size=batch_size, remainder=remainder)
     events, used, epoch, largest = list(events), Counter[int](), 0, size

@@ -2,6 +2,7 @@
 
 import hashlib
 import math
+from itertools import zip_longest
 
 import numpy as np
 import pytest
@@ -37,13 +38,12 @@ def test_each_draw_comes_once_on_any_number_of_ranks(
             weights=weights,
             replacement=replacement,
             draws=draws,
+            remainder="uneven",
         )
         for rank in range(size)
     ]
-    dealt = np.full(draws, -1)
-    for rank, sampler in enumerate(ranks):
-        dealt[rank::size] = sampler.rest(epoch)
-    assert dealt.tolist() == drawn.tolist()
+    steps = zip_longest(*(sampler.batches.of(epoch) for sampler in ranks), fillvalue=())
+    assert [sample for step in steps for batch in step for sample in batch] == drawn.tolist()
     assert all(weights[sample] > 0 for sample in drawn)
     assert replacement or len(set(drawn)) == draws
 

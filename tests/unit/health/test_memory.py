@@ -94,7 +94,7 @@ def test_the_page_cache_and_the_start_up_raise_no_alarm(node: Node) -> None:
 def test_a_leaking_worker_is_named_while_there_is_time_to_save(node: Node) -> None:
     node.run([(10, 1), (400, 1), *((400, size) for size in range(20, 300, 20))])
     (line,) = node.lines
-    assert line.startswith("n1 is near its memory limit: 629 MB of 1.0 GB (cgroup); ")
+    assert line.startswith("n1 is near its memory limit: 629 MB of 1.05 GB (cgroup); ")
     assert "a loader worker of rank 3 (pid 101) has grown by" in line
     assert node.signals == [(RANK, SAVE_SIGNAL)]
 
@@ -135,7 +135,7 @@ def test_only_a_kill_of_the_jobs_own_process_is_reported(node: Node) -> None:
     kill = read_oom_kill(node.root / "run")
     assert kill is not None
     assert node.lines == [kill.message]
-    assert "n1 (cgroup: 1.0 GB): the kernel killed a loader worker of rank 3" in kill.message
+    assert "n1 (cgroup: 1.05 GB): the kernel killed a loader worker of rank 3" in kill.message
 
 
 def test_the_samples_reach_the_run_directory(node: Node) -> None:

@@ -4,9 +4,9 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
+from character_transformer import CharacterTransformer  # noqa: E402
 from torch import nn  # noqa: E402
 
-from hpc_dl.jobs.models.characters_torch import CharacterTransformer  # noqa: E402
 from hpc_dl.jobs.models.digits_torch import digits_cnn  # noqa: E402
 from hpc_dl.jobs.models.resnet50_torch import Bottleneck, resnet50  # noqa: E402
 

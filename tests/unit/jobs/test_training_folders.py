@@ -27,6 +27,7 @@ def begin(given: Path | None = None, resume: str = "auto", **options: Any) -> Pa
     """Find a folder and write a checkpoint there, like a run that was stopped."""
     folder = find_run_folder("job", {**OPTIONS, **options}, given, resume).folder
     with Checkpointer(folder / CHECKPOINTS) as checkpoint:
+        checkpoint.restore()
         checkpoint.save(1)
     return folder
 

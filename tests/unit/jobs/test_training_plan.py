@@ -69,8 +69,8 @@ def trained_on(plans: list[TrainingPlan], steps: int | None = None) -> list[int]
     return [
         int(label)
         for batches in zip(*streams, strict=True)
-        for dealt in zip(*(batch.labels for batch in batches), strict=True)
-        for label in dealt
+        for batch in batches
+        for label in batch.labels
     ]
 
 

@@ -175,9 +175,10 @@ def test_a_rollback_skips_a_corrupt_sample_in_every_epoch(
 
 
 @pytest.mark.parametrize("make", [in_torch, in_keras])
-def test_the_learning_rate_follows_the_options_of_this_start(make: Make, tmp_path: Path) -> None:
+def test_the_learning_rate_follows_the_options_of_this_start(make, tmp_path, monkeypatch):
     """With fewer steps, as on more ranks, with more epochs and with another rate."""
     train(make, tmp_path, plan(), 4)  # 12 of 18 images are done
+    monkeypatch.setenv("HPC_DL_MAY_CHANGE", "*")  # as a job does for its run directory
     longer = plan(epochs=3, batch_size=6)
     rest, _ = train(make, tmp_path, longer, rate=0.1)
     steps = 3 * 3

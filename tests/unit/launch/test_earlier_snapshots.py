@@ -52,8 +52,7 @@ def mirror(project):
 @pytest.mark.parametrize(
     ("command", "output"),
     [
-        ("resume run", "v1 True saved"),
-        ("resume run --time 5:00:00", "v1 True saved"),
+        ("resume run --time 5:00:00", "v1 False saved"),
         ("resume run --code current", "version 2 False saved"),
         ("resume run --set snapshot=false", "version 2 False saved"),
         ("submit train.py --run-dir run --set preflight=false", "version 2 False saved"),
@@ -64,8 +63,36 @@ def test_a_killed_run_continues_with_the_files_in_its_mirror(mirror, command, ou
     assert done.exit_code == 0, done.output
     assert output in run_job().stdout
     assert Path("weights").read_text() == "saved"
-    if "False" in output:
-        assert (mirror / "weights").read_text() == "saved"  # A checkpoint may name this path.
+    assert (mirror / "weights").read_text() == "saved"  # A checkpoint may name this path.
+
+
+def test_a_converted_snapshot_keeps_its_links_and_the_files_that_its_job_wrote(project, mirror):
+    folder = project / "run" / storage.FOLDER
+    submitted = {"real.yaml": "v1", "own.yaml": "v1"}
+    submitted["train.py"] = "print(*(open(x + '.yaml').read() for x in ('link', 'own', 'new')))"
+    create(Path(f"{folder / manifest.FILES}{project}"), submitted)
+    records = [("cwd", str(project), "enters"), ("closed", str(project), ".py .yaml")]
+    for name, text in submitted.items():
+        records.append(("copy", str(project / name), f"0 0 {manifest.checksum(text.encode())}"))
+    records.append(("alias", str(project / "link.yaml"), str(project / "real.yaml")))
+    (folder / "manifest").write_bytes(manifest.encode(records))
+    (folder / "written").write_text(f"{project}/own.yaml\0{project}/new.yaml\0")
+    create(project, {"real.yaml": "edited", "own.yaml": "rewritten", "new.yaml": "created"})
+    (project / "link.yaml").symlink_to("real.yaml")
+    assert hpc_dl("resume", "run", "--time", "5:00:00").exit_code == 0
+    assert "v1 rewritten created" in run_job().stdout
+
+
+def test_a_snapshot_is_converted_only_if_its_job_is_queued(project, mirror):
+    def contents():
+        paths = (project / "run" / storage.FOLDER).rglob("*")
+        return {path: path.read_bytes() for path in paths if path.is_file()}
+
+    assert hpc_dl("status", "run").exit_code == 0
+    before = contents()
+    (project / "bin" / "sbatch").write_text("#!/bin/sh\nexit 1")
+    assert hpc_dl("resume", "run", "--time", "5:00:00").exit_code != 0
+    assert contents() == before
 
 
 def test_the_status_recovers_the_files_of_a_run_but_not_of_its_copy(mirror):

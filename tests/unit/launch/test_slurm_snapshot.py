@@ -495,16 +495,15 @@ os.listdir()
 from hpc_dl.checkpoint import Checkpointer
 with Checkpointer("checkpoints").track(state={"weight": 1}) as checkpoint:
     if not checkpoint.restore():
+        open("late.yaml").close()
         checkpoint.save(1)
-open("late.yaml").close()
 """
     for run in ("first", "second"):
         create(project, {"train.py": script, "early.yaml": run, "late.yaml": run, "x.yaml": run})
         submit("train.py", "--run-dir", run)
         create(project, {"x.yaml": "edited in the queue", "early.yaml": "edited in the queue"})
-        done = start(run, HPC_DL_RUN_DIR=str(project / run))
-    named = re.findall(r"another version of (.*?yaml)(?:\.|\n)", done.stderr)
-    assert named == ["early.yaml", "late.yaml", "early.yaml, late.yaml"]
+        done = start(run, HPC_DL_RUN_DIR=str(project / run), HPC_DL_MAY_CHANGE="*")
+    assert "and differs in early.yaml, late.yaml\n" in done.stderr
 
 
 @pytest.mark.parametrize("write", ["open('a.yaml', 'x')", "os.rename('missing', 'a.yaml')"])

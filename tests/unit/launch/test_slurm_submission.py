@@ -285,27 +285,6 @@ def test_a_resumed_job_does_not_wait_for_one_that_has_not_succeeded(here: Path) 
     assert hpc_dl("resume", "run").exit_code == 0
 
 
-@pytest.mark.parametrize("place", ["shared", "runs/a"])
-@pytest.mark.usefixtures("no_package_list")
-def test_an_edit_that_may_continue_the_weights_of_another_run_is_named(
-    here: Path, place: str
-) -> None:
-    (here / "config.yaml").write_text("lr: 0.1")
-    hpc_dl("submit", "train.py", "--run-dir", "runs/a")
-    saved = here / place / "last.pt"
-    saved.parent.mkdir(exist_ok=True)
-    saved.touch()
-    event = {"event": "saved", "text": str(saved), "time": 1}
-    (here / "runs" / "a" / "saves.jsonl").write_text(json.dumps(event) + "\n")
-    assert "last.pt" not in hpc_dl("submit", "train.py").output
-    (here / "config.yaml").write_text("lr: 0.01")
-    assert "last.pt" not in hpc_dl("submit", "train.py", "other").output
-    for variable in ("LR=0.01", "HPC_DL_CONTINUE_FROM=runs/a"):
-        assert "last.pt" not in hpc_dl("submit", "train.py", f"--set=environment.{variable}").output
-    output = hpc_dl("submit", "train.py").output
-    assert ("last.pt" in output and "config.yaml" in output) == (place == "shared")
-
-
 def test_options_of_sbatch_add_up_however_they_are_given(here: Path) -> None:
     both = ("--set", "sbatch_args=--exclusive", "--sbatch-arg=--nice=10")
     message = hpc_dl("submit", "train.py", "--dry-run", *both).output

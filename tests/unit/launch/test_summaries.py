@@ -2,10 +2,13 @@
 
 import json
 import os
+import shlex
 from pathlib import Path
 
 import pytest
+from fake_slurm import Job, ranks
 
+from hpc_dl.core.run_files import PRIVATE_HISTORY
 from hpc_dl.health.restarts import read_restarts
 from hpc_dl.launch.restarts.diagnosis import Failure
 from hpc_dl.launch.restarts.ending import (
@@ -57,3 +60,18 @@ def test_another_user_reads_the_summaries(tmp_path: Path, monkeypatch: pytest.Mo
     assert (restart.cause, restart.action) == (HANG, END)
     assert (submitted.jobs, submitted.template) == (("7",), "array")
     assert SECRET not in json.dumps([ending, restart, vars(submitted)])
+
+
+@pytest.mark.parametrize(("outcome", "code"), [(f"'end {SECRET}'", 3), ("''", 143)])
+def test_only_the_owner_reads_errors_in_the_history(
+    tmp_path: Path, outcome: str, code: int
+) -> None:
+    report = json.dumps({"rank": 1, "node": "n1", "summary": f"KeyError: {SECRET}"})
+    fails = f'cd "$HPC_DL_RUN_DIR/slurm"; ln -s 3 failure; echo {shlex.quote(report)} >error; '
+    job = Job(tmp_path)
+    assert SECRET in job.start(fails * (code == 143) + ranks(outcome, code)).reason
+    assert SECRET not in (job.run / "slurm" / "history").read_text()
+    private = job.run / "slurm" / PRIVATE_HISTORY
+    assert private.stat().st_mode & 0o777 == 0o600
+    private.unlink()
+    assert record.history(job.run)[-1].words.endswith("only the run's owner can read the message")

@@ -84,12 +84,12 @@ def test_checkpoints_of_another_command_are_refused_unless_they_are_shared(
     become(None, None, "base", "--pretrain")
     train("saved", 0.5)
     become(0, 0.1)
-    with pytest.raises(CheckpointError, match=r"base \(`train.py --pretrain`\).*HPC_DL_RUN_DIR"):
+    with pytest.raises(CheckpointError, match=r"`train.py --pretrain`.*HPC_DL_RUN_DIR"):
         train("saved", 0.1)
     monkeypatch.setenv("HPC_DL_SHARED_PATHS", "other:saved")
     for index in range(2):
         become(index, 0.1)
-        assert train("saved", 0.1) == (index + 1, 0.5)
+        assert train("saved", 0.1) == (index + 1, 0.1)  # The task keeps its own rate.
 
 
 def test_a_new_run_logs_whose_checkpoint_it_continues_from(
@@ -100,7 +100,7 @@ def test_a_new_run_logs_whose_checkpoint_it_continues_from(
         become(None, 0.1, run)
         caplog.clear()
         assert train("saved", 0.1)[0] == done
-        assert (f"by the run {tmp_path}/first (`train.py --lr=0.1`)" in caplog.text) == (done == 2)
+        assert (f"by the run {tmp_path}/first" in caplog.text) == (done == 2)
 
 
 @pytest.mark.slow

@@ -373,8 +373,8 @@ def test_the_commands_show_a_hung_script_that_reports_nothing(tmp_path: Path) ->
         assert "1 steps/s" in text
         assert "MFU 33.3 %" in text
     for text in (top, page):
-        assert "8.0 GB (cgroup)" in text
-        assert "80.0 GB" in text
+        assert "8 GB (cgroup)" in text
+        assert "80 GB" in text
         assert f"{ODD} is growing" in text
     (found,) = json.loads(hpc_dl("status", run, "--json"))
     assert (found["state"], found["starts"]) == ("running", 1)

@@ -8,12 +8,12 @@ import numpy as np
 import pytest
 import torch
 from elastic_ranks import end_view
+from thread_members import MemberKilled, run_elastic_members
 
 import hpc_dl.torch as hvd
 from hpc_dl.checkpoint import Checkpointer
 from hpc_dl.comm.elastic.communicator import ElasticCommunicator
 from hpc_dl.comm.tcp.member import Member
-from hpc_dl.testing.members import MemberKilled, run_elastic_members
 from hpc_dl.testing.strategies import LeastSquares, begin
 from unit.checkpoint.test_elastic import Job, Training
 

@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 from elastic_ranks import end_view
+from thread_members import MemberKilled, run_members
 from waiting import wait_until
 
 from hpc_dl.comm.tcp.communicator import TcpCommunicator
@@ -15,7 +16,6 @@ from hpc_dl.comm.tcp.member import Member
 from hpc_dl.compress import only
 from hpc_dl.strategies.server.client import ServersLostError
 from hpc_dl.strategies.server.process import serve
-from hpc_dl.testing.members import MemberKilled, run_members
 from hpc_dl.testing.strategies import LeastSquares, begin, train
 
 pytestmark = pytest.mark.system

@@ -116,17 +116,24 @@ def test_a_stored_warmup_replaces_only_the_default(before, after, steps):
     assert run_threads(2, main) == [[step >= steps for step in range(3, 102)]] * 2
 
 
-def test_a_state_of_0_5_0_continues_as_it_did(caplog):
+def test_a_state_of_0_5_0_gets_the_rest_of_the_default_warmup(caplog):
     def main(comm):
-        return take(reducers_of(comm, "eden", released(str(comm.rank))), [3])[1]
+        return take(reducers_of(comm, "eden", released(str(comm.rank))), range(3, 102))[0]
 
-    for result in run_threads(2, main):
-        np.testing.assert_allclose(result, released("next")["w"]["result"], atol=1e-5)
+    assert run_threads(2, main) == [[step >= 100 for step in range(3, 102)]] * 2
     assert not caplog.records
 
 
+def test_a_state_of_0_5_0_continues_as_it_did_without_a_warmup():
+    def main(comm):
+        return take(reducers_of(comm, "eden:warmup=0", released(str(comm.rank))), [3])[1]
+
+    for result in run_threads(2, main):
+        np.testing.assert_allclose(result, released("next")["w"]["result"], atol=1e-5)
+
+
 @pytest.mark.parametrize("size", [2, 3, 4])
-def test_a_state_of_0_5_0_gets_no_warmup_through_later_saves(size, monkeypatch):
+def test_a_stored_warmup_lasts_through_later_saves(size, monkeypatch):
     if size == 4:
         monkeypatch.setenv("HPC_DL_HIERARCHICAL_COMPRESSION", "1")
 
@@ -136,6 +143,7 @@ def test_a_state_of_0_5_0_gets_no_warmup_through_later_saves(size, monkeypatch):
             comm.local_size = comm.cross_size = 2
             assert hierarchical.find_node_split(comm, None) is not None
         state = reshard([released("0"), released("1")])
+        state["w"]["warmup"] = np.array(0)
         state = reducers_of(comm, "eden", state).compression.state_dict()  # before any step
         compressed = []
         for step in range(3, 6):

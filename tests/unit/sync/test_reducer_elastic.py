@@ -6,6 +6,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from thread_members import MemberKilled, run_elastic_members
 
 from hpc_dl.arrays import Parameter
 from hpc_dl.comm import Op
@@ -17,7 +18,6 @@ from hpc_dl.reduce import make_reducer
 from hpc_dl.strategies.average import WeightedAverage
 from hpc_dl.strategies.base import Setting
 from hpc_dl.sync import reducer
-from hpc_dl.testing.members import MemberKilled, run_elastic_members
 from hpc_dl.world import Group
 
 pytestmark = pytest.mark.system

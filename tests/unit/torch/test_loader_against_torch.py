@@ -2,20 +2,23 @@
 
 Each seed draws a dataset, a sampler and the other arguments. The two loaders must give the same
 batches and errors, and show the dataset the same calls. Ours must then resume from every batch.
+On several ranks, their batches together must be those of torch's loader with the global batch.
 """
 
 import copy
 import itertools
 import random
-from collections import namedtuple
+from collections import Counter, namedtuple
 
 import numpy as np
 import pytest
 import torch
+from support.loader_seeds import start_anew
 from torch.utils import data
 
 import hpc_dl.torch as hvd
 from hpc_dl.core import omissions
+from hpc_dl.errors import OptionError
 
 pytestmark = pytest.mark.filterwarnings("ignore:This DataLoader will create", "ignore:.*fork")
 
@@ -221,13 +224,13 @@ class Case:
         return self.kind(self.length, self.sample, self.damaged)
 
     def ours(self):
-        torch.manual_seed(0)
+        start_anew()
         return hvd.DataLoader(self.dataset(), **self.sampling(), **self.options, rank=0, size=1)
 
     def torchs(self):
         sampling = self.sampling()
         if self.sampler in RANDOM:
-            torch.manual_seed(0)
+            start_anew()
             probe = hvd.DataLoader(range(self.length), None, **sampling, rank=0, size=1)
             epochs = [list(probe) for _ in range(EPOCHS)]
             control = data.DataLoader(range(self.length), None, **self.sampling())
@@ -270,7 +273,8 @@ def compare(case):
     for epoch in ours.epochs(EPOCHS):
         for sampler in sampling.values():
             getattr(sampler, "set_epoch", lambda _: None)(epoch)
-        expected = list(outcomes(iter(theirs), theirs.dataset.log))
+        # Our iterator starts at its first `next()`, and so does torch's within a chain.
+        expected = list(outcomes(itertools.chain(theirs), theirs.dataset.log))
         if case.kind not in STREAMS:
             assert len(ours) == len(expected)
             assert case.sampler in ("buckets", "shrinking") or len(iter(ours)) == len(theirs)
@@ -280,11 +284,7 @@ def compare(case):
             if not is_error(outcome):
                 steps.append((outcome, copy.deepcopy(ours.state_dict())))
         assert found == expected
-    if case.kind not in STREAMS:
-        assert ours.dataset.log == theirs.dataset.log
-    elif case.kind is not Stateful:  # The loader reads ahead, and that stream only as a copy.
-        calls = [[x for x in one.dataset.log if x != "next"] for one in (ours, theirs)]
-        assert calls[0] == calls[1]
+    assert ours.dataset.log == theirs.dataset.log
     return steps
 
 
@@ -327,6 +327,108 @@ def test_the_loaders_agree_and_ours_resumes_from_every_batch(seeds, has_workers,
         except BaseException as error:
             error.add_note(f"seed {seed}: {vars(case)}")
             raise
+
+
+class RanksCase:
+    """A map-style dataset on 1 to 5 ranks. A step takes one batch of a batch sampler per rank."""
+
+    def __init__(self, seed):
+        dice = random.Random(seed)
+        self.size = dice.randint(1, 5)
+        self.length = dice.randint(5, 40)
+        self.sampler = dice.choice([name for name in {**FIXED, **RANDOM} if name != "distributed"])
+        self.has_batches = "batch_sampler" in self.sampling() and self.sampler != "batch sampler"
+        self.options = {}
+        self.per_step = self.size * (2 if self.sampler == "batch sampler" else 1)
+        self.drops_last = self.sampler == "batch sampler" and self.length % 2 == 0
+        if "batch_sampler" not in self.sampling():
+            is_global = dice.random() < 0.3
+            batch = dice.randint(self.size, 12) if is_global else dice.randint(1, 4)
+            self.per_step = batch if is_global else batch * self.size
+            self.drops_last = dice.random() < 0.2
+            self.options = {"batch_size": batch, "drop_last": self.drops_last}
+            self.options["global_batch"] = is_global
+
+    def sampling(self):
+        return {**FIXED, **RANDOM}[self.sampler](self.length)
+
+    def ours(self, rank):
+        options = {"collate_fn": list, "seed": 3, "rank": rank, "size": self.size}
+        return hvd.DataLoader(range(self.length), **self.sampling(), **self.options, **options)
+
+    def torchs(self):
+        """Return the global batches of each epoch, and the number of items that they come from."""
+        sampling = self.sampling()
+        if self.sampler in RANDOM:
+            probe = hvd.DataLoader(range(self.length), None, **sampling, seed=3, rank=0, size=1)
+            sampling = {"sampler": Replay([list(probe) for _ in range(EPOCHS)])}
+        source = next(iter(sampling.values()), range(self.length))
+        source = source.sampler if self.sampler == "batch sampler" else source
+        epochs = []
+        for epoch in range(EPOCHS):
+            getattr(source, "set_epoch", lambda _: None)(epoch)
+            items = [item if self.has_batches else [item] for item in source]
+            loader = data.DataLoader(
+                items, self.per_step, drop_last=self.drops_last, collate_fn=joined
+            )
+            epochs.append((list(loader), len(items)))
+        return epochs
+
+
+def joined(batches):
+    return [sample for batch in batches for sample in batch]
+
+
+def compare_ranks(case):
+    """Return how each epoch compares with that of one process."""
+    expected = case.torchs()
+    try:
+        ranks = [case.ours(rank) for rank in range(case.size)]
+    except OptionError as error:
+        batches, items = expected[0]
+        is_short = case.sampler in FIXED and items < len(batches) * case.size
+        assert ("would be dropped" if not batches else is_short and "remainder=") in str(error)  # noqa: PT017
+        return ["refused"]
+    verdicts = []
+    steps = []
+    for batches, items in expected:
+        found = []
+        for step in zip(*ranks, strict=True):
+            found.append(joined(step))
+            steps.append((step, copy.deepcopy(ranks[0].state_dict())))
+        assert len(found) == len(batches)
+        last = 0 if case.drops_last else items % case.per_step
+        if last and items < len(batches) * case.size:
+            verdicts.append("padded")
+            assert found[:-1] == batches[:-1]
+            assert found[-1][: len(batches[-1])] == batches[-1]
+        elif found == batches:
+            verdicts.append("equal")
+        else:
+            verdicts.append("spread")
+            assert last < 2 * case.size > 2
+            assert joined(found) == joined(batches)
+    for done, (_, state) in enumerate(steps, 1):
+        loader = case.ours(rank := done % case.size)
+        loader.load_state_dict(state)
+        rest = [batch for _ in loader.epochs(EPOCHS) for batch in loader]
+        assert rest == [step[rank] for step, _ in steps[done:]], done
+    return verdicts
+
+
+@pytest.mark.parametrize(
+    "seeds", [range(120), pytest.param(range(120, 2000), marks=pytest.mark.slow)]
+)
+def test_the_ranks_have_the_batches_of_one_process_and_resume_from_every_step(seeds):
+    verdicts = Counter()
+    for seed in seeds:
+        case = RanksCase(seed)
+        try:
+            verdicts.update(compare_ranks(case))
+        except BaseException as error:
+            error.add_note(f"seed {seed}: {vars(case)}")
+            raise
+    assert set(verdicts) == {"equal", "spread", "padded", "refused"}
 
 
 @pytest.mark.parametrize(

@@ -5,19 +5,20 @@ import copy
 import dataclasses
 import itertools
 import random
-import threading
 import time
 import tracemalloc
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 import numpy as np
 import pytest
 import torch
+from support.loader_seeds import start_anew
 from torch.utils import data
 
 import hpc_dl.torch as hvd
 from hpc_dl.checkpoint import Checkpointer
-from hpc_dl.core import omissions, samplers
+from hpc_dl.core import omissions
 from hpc_dl.core.skip_list import SkipList, Span
 from hpc_dl.data import ShardedSampler
 from hpc_dl.errors import OptionError
@@ -31,10 +32,8 @@ FORK = {"num_workers": 1, "multiprocessing_context": "fork"}
 
 @pytest.fixture(autouse=True)
 def fresh(monkeypatch):
-    torch.manual_seed(0)
+    start_anew()
     monkeypatch.setattr(omissions, "reported", {})
-    monkeypatch.setattr(samplers, "has_unsalted_seeds", False)
-    seeds._drawing.clear()
 
 
 def warnings():
@@ -84,67 +83,27 @@ def test_training_and_validation_draw_different_numbers(make):
     assert not warnings()
 
 
-def test_default_seeds_do_not_depend_on_a_count_of_creations():
-    assert flat(Loader(Simulator(8), 4, True)) == flat(Loader(Simulator(8), 4, True))
-
-
-def test_an_explicit_seed_and_the_order_are_those_of_0_5_0():
+def test_an_explicit_seed_decides_the_numbers_and_the_order():
     with seeds.seeded(seeds.derive_seed(7, 0, 0, 0)):
         expected = [random.random(), random.random()]
     assert flat(Loader(Simulator(8), 2, seed=7))[:2] == expected
-    assert flat(Loader(range(9), 2, True)) == list(ShardedSampler(9, 0, 1, 2, seed=0))
+    assert flat(Loader(range(9), 2, True, seed=7)) == list(ShardedSampler(9, 0, 1, 2, seed=7))
 
 
-@pytest.mark.parametrize("dataset", [Simulator(8), Stream(lambda: [random.random()] * 8)])
-def test_a_state_of_0_5_0_keeps_its_numbers_through_later_saves(dataset):
-    old = Loader(dataset, 2, seed=0)
-    state = old.state_dict()
-    state.pop("salt", None)
-    for _ in range(2):
-        loader = Loader(dataset, 2)
+def test_a_state_without_a_salt_keeps_training_and_validation_apart():
+    loaders = [Loader(Simulator(8), 2) for _ in range(2)]
+    state = {**loaders[0].state_dict(), "unsalted_seeds": True}
+    del state["salt"]
+    for loader in loaders:
         loader.load_state_dict(state)
-        state = loader.state_dict()
-    assert flat(loader) == flat(old) != flat(Loader(dataset, 2))
+    assert not set(flat(loaders[0])) & set(flat(loaders[1]))
 
 
-@pytest.mark.parametrize("workers", [{}, pytest.param(FORK, marks=pytest.mark.system)])
-@pytest.mark.parametrize("draw", [random.random, np.random.rand, lambda: torch.rand(()), None])
-@pytest.mark.parametrize("is_stream", [False, True])
-def test_loaders_that_still_draw_the_same_numbers_warn(draw, is_stream, workers):
-    def make(**options):
-        dataset = Simulator(4, draw or int)
-        if is_stream:
-            dataset = Stream(lambda: ((draw or int)() for _ in range(4)))
-        return Loader(dataset, 2, **workers, **options)
-
-    kept = [make(), make(seed=0), make(seed=0)]
-    kept.append(Loader(kept[0].dataset, 2))
-    epochs = [tuple(flat(loader)) for loader in kept]
-    assert len(set(epochs)) == (2 if draw else 1)
-    assert not warnings()
-    assert tuple(flat(make())) == epochs[0]
-    assert ("same random numbers" in warnings()) == (draw is not None)
-
-
-def test_a_validation_set_that_was_drawn_first_is_remembered():
-    validation = flat(Loader(Stream(lambda: [random.random()])))
-    assert flat(Loader(Stream(lambda: [random.random()]))) == validation
-    assert "same random numbers" in warnings()
-
-
-def test_a_rank_that_joins_a_run_of_0_5_0_learns_that_from_the_loader(monkeypatch):
-    monkeypatch.setattr(samplers, "has_unsalted_seeds", True)
-    state = Loader(range(4)).state_dict()
-    samplers.has_unsalted_seeds = False
-    Loader(range(4)).load_state_dict(state)
-    assert flat(Loader(Simulator(4))) == flat(Loader(Simulator(4), seed=0))
-
-
-def test_a_background_thread_without_workers_gets_a_warning():
-    thread = threading.Thread(target=lambda: list(Loader(range(4))))
-    thread.start()
-    thread.join()
-    assert "background thread" in warnings()
+def test_only_a_thread_that_prefetches_without_workers_is_refused():
+    with ThreadPoolExecutor(1) as thread:
+        assert thread.submit(lambda: flat(Loader(range(4)))).result() == [0, 1, 2, 3]
+        with pytest.raises(OptionError, match="background thread"):
+            thread.submit(flat, Loader(range(4))).result()
 
 
 def test_looks_at_a_simulator_get_a_warning_even_without_shuffling():
@@ -153,7 +112,7 @@ def test_looks_at_a_simulator_get_a_warning_even_without_shuffling():
         loader = Loader(dataset, 2)
         for _ in range(10):
             next(iter(loader))
-    assert "same one" in warnings()
+    assert "only looks" in warnings()
 
 
 # --- errors -------------------------------------------------------------------------------
@@ -264,17 +223,9 @@ def test_an_iterator_can_be_listed_whatever_the_length_of_its_stream_raises():
 
 
 @pytest.mark.system
-def test_an_epoch_ends_with_a_warning_after_a_timeout():
-    batches = iter(Loader(Simulator(4, partial(time.sleep, 3)), timeout=0.1, **FORK))
-    with pytest.raises(RuntimeError, match="timed out"):
-        next(batches)
-    assert next(batches, None) is None
-    assert "The rest of its epoch is skipped" in warnings()
-
-
-@pytest.mark.system
-def test_an_endless_iterator_does_not_report_its_end_after_a_timeout():
-    batches = Loader(Simulator(4, partial(time.sleep, 3)), timeout=0.1, **FORK).endless()
+@pytest.mark.parametrize("begin", [iter, hvd.DataLoader.endless])
+def test_an_iterator_does_not_report_its_end_after_a_timeout(begin):
+    batches = begin(Loader(Simulator(4, partial(time.sleep, 3)), timeout=0.1, **FORK))
     with pytest.raises(RuntimeError, match="timed out"):
         next(batches)
     with pytest.raises(OptionError, match=r"cannot continue after .*timed out"):
@@ -388,7 +339,8 @@ def test_an_epoch_that_is_drawn_in_chunks_has_the_order_of_0_5_0(make, length, m
         sampler = make(length)
         with seeds.seeded(seeds.derive_seed(3, epoch), *draws.generators_of(sampler)):
             order = list(sampler)
-        expected = (order + order[: -length % 3])[2::3]
+        places = ShardedSampler(length, 2, 3, 2, shuffle=False).batches
+        expected = [order[place] for batch in places for place in batch]
         found = [(batch.tolist(), loader.state_dict()) for batch in loader]
         assert [x for batch, _ in found for x in batch] == expected
         resumed = create()
@@ -432,7 +384,7 @@ def test_the_length_of_a_sampler_that_is_too_long_to_count_must_be_exact(items, 
         ("sampler", "replacement", False),
     ],
 )
-def test_a_new_setting_is_refused_or_warned_of_at_the_next_epoch(owner, name, value):
+def test_a_new_setting_is_refused_at_the_next_epoch(owner, name, value):
     sampler = data.WeightedRandomSampler([1.0] * 8, 8)
     loader = Loader(range(8), 2, sampler=sampler)
     owners = {"loader.sampler": loader.sampler, "loader.batch_sampler": loader.batch_sampler}
@@ -442,12 +394,8 @@ def test_a_new_setting_is_refused_or_warned_of_at_the_next_epoch(owner, name, va
     list(loader)
     assert not warnings()
     setattr(owners.get(owner, sampler), name, value)
-    if name in ("weights", "batch_size"):
-        with pytest.raises(OptionError, match=f"{name} of the loader's"):
-            list(loader)
-    else:
-        assert len(list(loader)) == 4
-        assert f"{name} of the loader's" in warnings()
+    with pytest.raises(OptionError, match=f"{name} of the loader's"):
+        list(loader)
 
 
 def test_the_length_does_not_depend_on_the_epochs_that_a_process_has_seen():
@@ -536,16 +484,17 @@ def test_a_stream_with_a_lossy_state_can_skip_ahead():
         assert flat(loader) == list(range(expected, 12))
 
 
+@pytest.mark.system
 @pytest.mark.parametrize(("steps", "takes_epoch"), [(2, False), (2, True), (6, False)])
 def test_a_stream_that_trains_on_the_same_first_batches_gets_a_warning(steps, takes_epoch):
     stream = Stream(lambda: range(stream.first, stream.first + 12))
-    loader = Loader(stream, 2)
+    loader = Loader(stream, 2, **FORK)
     validation = Loader(Buffered(), 2)
     for epoch in loader.epochs(3):
         stream.first = epoch if takes_epoch else 0
         list(itertools.islice(loader, steps))
         list(itertools.islice(validation, 2))
-    assert ("same batches" in warnings()) == (steps < 6 and not takes_epoch)
+    assert ("same batch" in warnings()) == (steps < 6 and not takes_epoch)
 
 
 # --- options ------------------------------------------------------------------------------
@@ -562,11 +511,11 @@ OPTIONS = {
     "drop_last": ({"drop_last": True}, lambda every, steps: len(set(map(sum, steps))) == 1),
     "global_batch": ({"global_batch": True}, lambda every, steps: sum(steps[0]) <= 4),
     "costs": ({"costs": [1] * N}, lambda every, steps: True),
-    "shuffle": ({"shuffle": True}, lambda every, steps: every[:6] != [0, 2, 4, 6, 8, 10]),
+    "shuffle": ({"shuffle": True}, lambda every, steps: every[:2] != [0, 1]),
     "reversed": ({"sampler": range(N - 1, -1, -1)}, lambda every, steps: every[0] == N - 1),
     "unbatched": ({"batch_size": None}, lambda every, steps: steps[0] == (1, 1)),
     "skip_ahead": ({"skip_ahead": True}, lambda every, steps: False),
-    "replacement": ({"replacement": True}, lambda every, steps: True),
+    "replacement": ({"replacement": True}, lambda every, steps: 0 not in every),
 }
 
 
@@ -581,10 +530,8 @@ def test_each_pair_of_options_is_honoured_or_refused(names):
     every = [x for own in batches for batch in own for x in batch]
     steps = list(zip(*([len(batch) for batch in own] for own in batches), strict=True))
     assert [name for name in names if not OPTIONS[name][1](every, steps)] == []
-    is_ignored = options.get("replacement", False) and "weights" not in options
-    assert ("replacement=True is ignored" in warnings()) == is_ignored
 
 
-def test_a_stream_says_that_it_cannot_end_together_with_unknown_ranks():
-    hvd.DataLoader(Stream(list), rank=1, size=5, remainder="drop")
-    assert "remainder='drop' is ignored" in warnings()
+def test_a_stream_cannot_end_together_with_ranks_outside_the_job():
+    with pytest.raises(OptionError, match="exceeds the ranks of this job"):
+        hvd.DataLoader(Stream(list), rank=1, size=5, remainder="drop")

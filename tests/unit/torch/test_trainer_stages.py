@@ -1,5 +1,7 @@
 """A script's second Lightning or Transformers trainer in the directory of the first."""
 
+import sys
+
 import pytest
 import torch
 
@@ -7,6 +9,7 @@ import hpc_dl.torch as hvd
 from hpc_dl.checkpoint.script_checks import stages
 from hpc_dl.core import omissions
 from hpc_dl.errors import CheckpointError
+from hpc_dl.observe import identity
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]
 
@@ -90,9 +93,23 @@ def test_a_higher_limit_continues_with_a_warning(train, tmp_path):
     assert any("continues from step 2" in text for text in omissions.reported)
 
 
-def test_another_model_gets_the_finished_result_with_a_warning(train, tmp_path):
+def test_another_model_is_refused_unless_it_is_accepted(train, tmp_path, monkeypatch):
+    monkeypatch.setattr(identity, "trained_models", {})
     models = [new_model(), new_model()]
-    for model in models:
-        train(model, tmp_path, 2)
+    train(models[0], tmp_path, 2)
+    with pytest.raises(CheckpointError, match="differs in model"):
+        train(models[1], tmp_path, 2)
+    monkeypatch.setenv("HPC_DL_MAY_CHANGE", "model")
+    train(models[1], tmp_path, 2)
     assert torch.equal(models[0].layer.weight, models[1].layer.weight)
-    assert any("trains nothing" in text for text in omissions.reported)
+
+
+@pytest.mark.parametrize("command", [["train.py", "--key=other"], ["copy.py", "--key=s3cr3t"]])
+def test_a_finished_fit_of_another_command_is_refused(train, command, tmp_path, monkeypatch):
+    monkeypatch.setattr(sys, "argv", ["train.py", "--key=s3cr3t"])
+    train(new_model(), tmp_path, 2)
+    public = [x for x in tmp_path.rglob("*") if x.is_file() and x.stat().st_mode & 0o044]
+    assert not [path for path in public if b"s3cr3t" in path.read_bytes()]
+    monkeypatch.setattr(sys, "argv", command)
+    with pytest.raises(CheckpointError, match="another experiment"):
+        train(new_model(), tmp_path, 2)

@@ -24,12 +24,13 @@ from typing import IO, Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from hpc_dl.core.lazy import require
 from hpc_dl.data.listing import shortened
 from hpc_dl.data.packing.columns import LABEL_NAMES, Found
 from hpc_dl.data.packing.formats import is_zarr
 from hpc_dl.data.packing.options import PackOptions, named_types
 from hpc_dl.data.packing.rows import Row
-from hpc_dl.data.packing.source import leave_out, require
+from hpc_dl.data.packing.source import leave_out
 from hpc_dl.data.packing.splits import SPLITS, class_folders
 from hpc_dl.data.packing.tables import Chunk, Table
 from hpc_dl.data.packing.values import array_header, naming_memory_errors, too_large
@@ -169,7 +170,7 @@ def _add_npy(contents: FileArrays, name: str, file: IO[bytes], end: int, mappabl
 
 
 def _add_hdf5(contents: FileArrays, path: str, stack: ExitStack) -> None:
-    h5py = require("h5py", "HDF5 files", "hdf5")
+    h5py = require("h5py", "reading HDF5 files", "hpc_dl[hdf5]")
     with suppress(ImportError):
         import hdf5plugin  # noqa: F401  # registers Blosc, Zstandard and other filters
     # Many parallel file systems have no locks.
@@ -211,7 +212,7 @@ def _add_hdf5(contents: FileArrays, path: str, stack: ExitStack) -> None:
 
 
 def _add_netcdf(contents: FileArrays, path: str, stack: ExitStack) -> None:
-    netcdf = require("netCDF4", "NetCDF files", "netcdf")
+    netcdf = require("netCDF4", "reading NetCDF files", "hpc_dl[netcdf]")
     # The library would take some relative paths for URLs.
     file = stack.enter_context(netcdf.Dataset(os.path.abspath(path)))
     file.set_auto_maskandscale(False)
@@ -245,7 +246,7 @@ def _joined_characters(read: Callable[[Any], Any], dtype: np.dtype[Any], rows: A
 
 def _add_zarr(contents: FileArrays, folder: str, name: str, parents: set[str]) -> None:
     """Walk a store. The metadata is checked here, before zarr builds the codecs that it names."""
-    zarr = require("zarr", "Zarr stores", "zarr")
+    zarr = require("zarr", "reading Zarr stores", "hpc_dl[zarr]")
     metadata = {}
     for each in (_ZARR_ARRAY, _ZARR):
         with suppress(FileNotFoundError), open(os.path.join(folder, each), "rb") as file:
@@ -790,7 +791,6 @@ class _Columns:
         self._options = options
         self._whole = whole
         self._types = named_types([*options.column, *options.label])
-        self._warned: set[str] = set()
 
     def add(
         self, group: SampleArrays, arrays: Mapping[str, Stored]
@@ -823,13 +823,13 @@ class _Columns:
                 f"the column {name} has the type {other.type} in {first.path}, but {own.type} in "
                 f"{stored.path}; pack the files of one dataset"
             )
-        if stored.units and self.units.setdefault(name, stored.units) != stored.units:
-            if name not in self._warned:
-                log.warning(
-                    "the column %s is in %r in %s, but in %r in %s; its values are not converted",
-                    *(name, self.units[name], first.path, stored.units, stored.path),
-                )
-            self._warned.add(name)
+        is_packed = not self._options.column or name in self._types
+        if stored.units and self.units.setdefault(name, stored.units) != stored.units and is_packed:
+            raise DataError(
+                f"the column {name} is in {self.units[name]!r} in {first.path}, but in "
+                f"{stored.units!r} in {stored.path}; give all files the same units, or select the "
+                "other columns with --column"
+            )
 
 
 def read_arrays(files: Sequence[str], options: PackOptions) -> Table:

@@ -12,11 +12,12 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from hpc_dl.core.lazy import require
 from hpc_dl.data.listing import shortened
 from hpc_dl.data.packing.columns import MOST_CLASSES, Found
 from hpc_dl.data.packing.options import PackOptions
 from hpc_dl.data.packing.rows import Row
-from hpc_dl.data.packing.source import leave_out, require
+from hpc_dl.data.packing.source import leave_out
 from hpc_dl.data.packing.splits import SPLITS
 from hpc_dl.data.packing.tables import Chunk, Table
 from hpc_dl.data.packing.values import is_image, naming_memory_errors, too_large
@@ -284,7 +285,7 @@ class ArrowRows(NamedTuple):
 
 @contextmanager
 def _errors(path: str) -> Iterator[Any]:
-    pyarrow = require("pyarrow", "Arrow files", "arrow")
+    pyarrow = require("pyarrow", "reading Arrow files", "hpc_dl[arrow]")
     try:
         with naming_memory_errors(path):
             yield pyarrow

@@ -1,9 +1,8 @@
-"""Reader for CSV and TSV files, with detection of the encoding, delimiter, header and types.
+"""Reader for CSV and TSV files, with detection of the delimiter, header and types.
 
 Each file is read once before packing, so that column types are inferred from all cells.
 """
 
-import codecs
 import csv
 import io
 import logging
@@ -16,6 +15,7 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import Any, NamedTuple
 
+from hpc_dl.core.text_encoding import PASS_ENCODING, encoding_after_mark
 from hpc_dl.data.compression import open_stream
 from hpc_dl.data.listing import shortened
 from hpc_dl.data.packing.columns import Found
@@ -170,14 +170,6 @@ def parser(kind: str, decimal: str) -> Callable[[str], Any]:
     return parse
 
 
-#: Byte order marks. UTF-32's comes first because it starts with UTF-16's.
-_MARKS = {
-    codecs.BOM_UTF8: "utf-8",
-    codecs.BOM_UTF32_LE: "utf-32-le",
-    codecs.BOM_UTF32_BE: "utf-32-be",
-    codecs.BOM_UTF16_LE: "utf-16-le",
-    codecs.BOM_UTF16_BE: "utf-16-be",
-}
 #: In order of preference: a comma is the most likely to be part of a value.
 _DELIMITERS = "\t;|,"
 #: The number of records from which the layout is detected.
@@ -255,13 +247,13 @@ def read_records(
                 offset += len(found.encode(layout.encoding))
             except UnicodeEncodeError as error:
                 raise DataError(
-                    f"{layout.path}, line {line} is not valid {layout.encoding}; pass the file's "
-                    "encoding, such as --encoding cp1252 or --encoding shift_jis"
+                    f"{layout.path}, line {line} is not valid {layout.encoding}; {PASS_ENCODING}"
                 ) from error
             if "\0" in found:
                 raise DataError(
                     f"{layout.path}, line {line} contains NUL bytes, so it is not text in "
-                    f"{layout.encoding}; save it as CSV again, or pass its --encoding"
+                    f"{layout.encoding}; save it as CSV again, or pass its encoding, such as "
+                    "--encoding utf-16-le"
                 )
             # Concatenated files have byte order marks inside, and DOS ends a file with Ctrl-Z.
             yield "" if found.strip() == "\x1a" else found.removeprefix("\ufeff")
@@ -305,7 +297,11 @@ def detect_layout(
         DataError: It is not a CSV file, or it is unclear whether it has a header.
         OptionError: ``--delimiter`` or ``--header`` does not fit.
     """
-    encoding, mark = _encoding(path, options)
+    with open_stream(path) as (file, _):
+        head = file.read(4)
+    if head.startswith(_WORKBOOKS):
+        raise DataError(f"{path} is a workbook or an archive, not text; save the sheet as CSV")
+    encoding, mark = encoding_after_mark(head, options.encoding)
     layout, start = CsvLayout(path, encoding, quoted=quoted), RecordBoundary(mark, 0)
     delimiters = _given_delimiter(options)
     first = _sample(layout._replace(delimiter="\x1f", quoted=False), start, options, 1)
@@ -358,46 +354,6 @@ def _given_delimiter(options: PackOptions) -> str:
     if given is not None and (len(given) != 1 or given in '"\r\n'):
         raise OptionError(f"--delimiter {given!r}: pass one character, such as ';', or `tab`")
     return given or ""
-
-
-def _encoding(path: str, options: PackOptions) -> tuple[str, int]:
-    """Return a codec that writes no byte order mark, and the length of the file's mark."""
-    with open_stream(path) as (file, _):
-        head = file.read(4096)
-        if head.startswith(_WORKBOOKS):
-            raise DataError(f"{path} is a workbook or an archive, not text; save the sheet as CSV")
-        for mark, name in _MARKS.items():
-            if head.startswith(mark):
-                return name, len(mark)
-        given = codecs.lookup(options.encoding).name.removesuffix("-sig")
-        if given in ("utf-8", "utf-16") and head.count(0) > len(head) / 4:
-            return "utf-16-le" if head[1::2].count(0) > head[::2].count(0) else "utf-16-be", 0
-        if given in ("utf-16", "utf-32"):  # There is no byte order mark to say otherwise.
-            return f"{given}-le", 0
-        if given != "utf-8":
-            return given, 0
-        # The first non-ASCII character decides. A later error in UTF-8 means a damaged file.
-        line = 1
-        unbroken = 0
-        while head and head.isascii() and b"\0" not in head:
-            # This may read the whole file, so an endless line must be refused here.
-            if b"\n" in head or b"\r" in head:
-                line += head.count(b"\n") or head.count(b"\r")
-                unbroken = 0
-            else:
-                unbroken += len(head)
-                if unbroken > options.max_sample_size:
-                    raise DataError(too_large(f"{path}, line {line}", None, options))
-            head = file.read(1 << 20)
-        sample = (head + file.read(4096)).lstrip(bytes(range(128)))[:4096].decode(errors="replace")
-    if not sample.startswith("\ufffd") or sample[:1].encode() in head:
-        return "utf-8", 0
-    log.warning(
-        "%s is not UTF-8 and is read as Windows-1252 (Western European); if it has another "
-        "encoding, pass it with --encoding",
-        path,
-    )
-    return "cp1252", 0
 
 
 def _sample(

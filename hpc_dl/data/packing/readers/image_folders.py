@@ -9,6 +9,7 @@ from itertools import islice, pairwise
 from pathlib import Path
 from typing import NamedTuple
 
+from hpc_dl.core.text_encoding import PASS_ENCODING, encoding_of
 from hpc_dl.data.image_decoding import require_pillow
 from hpc_dl.data.listing import DirectoryTree, decoded_name, list_folders, normalise_name, shortened
 from hpc_dl.data.packed.manifest import Column
@@ -48,7 +49,6 @@ from hpc_dl.data.packing.values import (
     read_file,
     refuse_pickle,
 )
-from hpc_dl.data.text.files import marked_encoding
 from hpc_dl.errors import DataError, OptionError
 
 log = logging.getLogger("hpc_dl")
@@ -147,11 +147,11 @@ class FileReader(NamedTuple):
         if self.medium == ARRAY:
             return prepare_array(content, path)
         if self.medium == DOCUMENT:
-            encoding = marked_encoding(content, self.options.encoding)
+            encoding = encoding_of(content, self.options.encoding)
             try:
                 return content.decode(encoding).encode()
             except UnicodeError as error:
-                raise BrokenSampleError(f"{path}: is not in {encoding}; pass --encoding") from error
+                raise BrokenSampleError(f"{path}: is not in {encoding}; {PASS_ENCODING}") from error
         if not content:
             raise BrokenSampleError(f"{path}: is empty")
         refuse_pickle(ending_of(path), path, content)

@@ -6,11 +6,12 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from hpc_dl.core.lazy import require
 from hpc_dl.data.packing.columns import Found
 from hpc_dl.data.packing.options import PackOptions
 from hpc_dl.data.packing.readers.arrow import MergedColumns, batch_rows, distinct, rows_of
 from hpc_dl.data.packing.rows import Row
-from hpc_dl.data.packing.source import grouped, leave_out, require
+from hpc_dl.data.packing.source import grouped, leave_out
 from hpc_dl.data.packing.splits import split_in
 from hpc_dl.data.packing.tables import Chunk, Table
 from hpc_dl.data.packing.values import naming_memory_errors, too_large
@@ -56,8 +57,8 @@ class ParquetRows(NamedTuple):
 
 @contextmanager
 def _open(path: str) -> Iterator[Any]:
-    pyarrow = require("pyarrow", "Parquet files", "parquet")
-    parquet = require("pyarrow.parquet", "Parquet files", "parquet")
+    pyarrow = require("pyarrow", "reading Parquet files", "hpc_dl[parquet]")
+    parquet = require("pyarrow.parquet", "reading Parquet files", "hpc_dl[parquet]")
     try:
         # pyarrow would take some file names for URIs.
         with open(path, "rb") as opened, naming_memory_errors(path):

@@ -9,8 +9,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpc_dl.core.hub import model_folder
-from hpc_dl.data import hub
+from hpc_dl.core.hub import download, model_folder
 from hpc_dl.data.packed.manifest import Column
 from hpc_dl.data.packed.tar import Sample
 from hpc_dl.data.packing.options import PackOptions
@@ -131,9 +130,9 @@ def _configured_ends(path: Path) -> list[str]:
 def _download(name: str) -> Path:
     problem = f"--tokenizer {name} is not `bytes` or a file"
     remedy = f"pass the path of a {TOKENIZER_FILE}"
-    path = hub.download(name, TOKENIZER_FILE, problem, remedy)
+    path = download(name, TOKENIZER_FILE, problem, remedy)
     with suppress(OptionError):  # Not every model has a configuration.
-        hub.download(name, TOKENIZER_CONFIG, problem, remedy)
+        download(name, TOKENIZER_CONFIG, problem, remedy)
     return path
 
 

@@ -1,0 +1,30 @@
+"""`Resume`, the facts that decide whether a start may continue the checkpoint that it has read."""
+
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+from hpc_dl.core.experiment import Decision, Start
+
+#: The setting that tells whether the ranks were meant to have equal parameters.
+HAS_REPLICAS = "has_replicas"
+
+
+class Resume(NamedTuple):
+    """A restored checkpoint, and its relation to this start. It is equal on all ranks."""
+
+    step: int
+    settings: Mapping[str, Any]
+    """The facts about the script that saved it."""
+    saved_size: int
+    size: int
+    decision: Decision
+    is_elastic: bool
+
+    @property
+    def only_reads(self) -> bool:
+        """Whether this start may not save, so that it cannot spoil the run."""
+        return self.decision.start == Start.REFUSED
+
+    def accepts_loss(self, name: str) -> bool:
+        """Return whether the user accepts an inexact resume. A wildcard does not suffice."""
+        return self.only_reads or self.is_elastic or name in self.decision.may_change

@@ -1,0 +1,92 @@
+"""Find the checkpoints that a user means by a path, a step or a name. Nothing is written."""
+
+from collections.abc import Callable
+from pathlib import Path
+
+from hpc_dl.checkpoint.store import MANIFEST, NAMED, Contents, Entry, Store
+from hpc_dl.errors import CheckpointError, OptionError
+
+
+def checkpoint_directory(path: Path) -> Path:
+    """Return the checkpoint directory that ``path`` is, contains or is inside.
+
+    Raises:
+        OptionError: There is no such directory.
+    """
+    if (path / MANIFEST).exists():
+        return path.parents[2] if _is_named(path) else path.parent
+    root = path / "checkpoints" if (path / "checkpoints").is_dir() else path
+    if not root.is_dir():
+        raise OptionError(
+            f"there is no directory {path}; pass a run directory or a checkpoint directory"
+        )
+    return root
+
+
+def _is_named(checkpoint: Path) -> bool:
+    return len(checkpoint.parents) > 2 and checkpoint.parents[1].name == NAMED
+
+
+def list_checkpoints(path: Path) -> tuple[Store, Contents]:
+    """List the checkpoints of a run, the named ones last; if ``path`` is a checkpoint, only that.
+
+    Raises:
+        CheckpointError: There are none.
+    """
+    store = Store(checkpoint_directory(path))
+    found = store.contents()
+    for name in store.names():
+        named = store.named(name).contents()
+        found.complete.extend(named.complete)
+        found.unreadable.update(named.unreadable)
+    if (path / MANIFEST).exists():
+        found = Contents(
+            [entry for entry in found.complete if entry.folder.samefile(path)],
+            {folder: error for folder, error in found.unreadable.items() if folder.samefile(path)},
+            [],
+        )
+    if not any(found):
+        raise CheckpointError(
+            f"there are no checkpoints in {store.root}; pass the directory that the script gives "
+            "its Checkpointer, or for a sweep the directory of one task"
+        )
+    return store, found
+
+
+def find_checkpoint(
+    path: Path, wanted: int | str | None, warn: Callable[[str], None]
+) -> tuple[Store, Entry]:
+    """Return the newest checkpoint that matches, preferring one with finite parameters.
+
+    Args:
+        path: A run directory, a checkpoint directory or a checkpoint.
+        wanted: A step, a name, or None for the checkpoint that a job would resume from.
+        warn: Is told if the newest one that matches has diverged.
+
+    Raises:
+        OptionError: None matches. The message lists the steps and names that exist.
+        CheckpointError: There are none, or one that may match cannot be read.
+    """
+    store, found = list_checkpoints(path)
+    is_single = (path / MANIFEST).exists()
+    if wanted is None:
+        matching = [entry for entry in found.complete if entry.name is None or is_single]
+    else:
+        matching = [entry for entry in found.complete if wanted in (entry.step, entry.name)]
+    if matching:
+        if (divergence := matching[0].manifest.divergence) is not None:
+            warn(f"step {matching[0].step} has diverged: {divergence}")
+        return store, min(matching, key=lambda entry: entry.manifest.divergence is not None)
+    for folder, error in found.unreadable.items():
+        if not isinstance(wanted, str) or folder.parent.name == wanted:
+            raise error
+    names = store.names()
+    steps = sorted({entry.step for entry in found.complete})
+    if wanted is None:
+        missing = "to resume from"
+    else:
+        missing = f"named {wanted!r}" if isinstance(wanted, str) else f"of step {wanted}"
+    raise OptionError(
+        f"{store.root} has no checkpoint {missing}. Names: {', '.join(names) or 'none'}; "
+        f"steps: {', '.join(map(str, steps)) or 'none'}"
+    )
