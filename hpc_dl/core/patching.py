@@ -7,7 +7,7 @@ depends on::
         "torchmetrics.metric",
         replaces=["Metric.sync"],
         reads=["jit_distributed_available", "torch.distributed:is_initialized"],
-        feature="the warning about metrics that cover only one rank",
+        feature="metrics that cover all ranks",
     )
     def check_metrics(module: Any, callback: Callable[[object], None]) -> None:
         module.Metric.sync = ...

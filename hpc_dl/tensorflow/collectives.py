@@ -1,6 +1,7 @@
 """Collectives on TensorFlow tensors, with Horovod's names.
 
-All of them work eagerly and in graphs, and are differentiable as in Horovod.
+All of them work eagerly and in graphs. The gradient of each is its adjoint, so a rank gets the
+gradient of the sum of all ranks' losses. Only ``--as-horovod`` keeps Horovod's factors.
 """
 
 import importlib
@@ -109,7 +110,7 @@ def _choose_call(
     return call
 
 
-def _averages_over_horovod(process_set: ProcessSet, gradients: Sequence[Any]) -> bool:
+def _reduces_over_horovod(process_set: ProcessSet, gradients: Sequence[Any]) -> bool:
     """Return whether the gradients of an all-gather or a broadcast stay on the GPU, as it does."""
     is_sent = horovod_transfers.supports(process_set.group().comm, "allgather", gradients)
     return is_sent and all(g.dtype.is_floating for g in gradients)
@@ -343,8 +344,8 @@ def allgather(
 ) -> tf.Tensor:
     """Concatenate the tensors of all ranks along dimension 0, whose size may differ.
 
-    This is differentiable. As in Horovod, the gradient is averaged over the ranks, so an optimizer
-    that also averages gets the single-process gradient divided by ``size()``.
+    This is differentiable: a rank receives its rows of the gradient summed over all ranks. A loss
+    on gathered tensors therefore needs no factor.
     """
     return grouped_allgather([tensor], name, process_set=process_set)[0]
 
@@ -390,19 +391,20 @@ def grouped_allgather(
 def _gradient_rows(
     inputs: Sequence[Any], upstream: Sequence[Any], process_set: ProcessSet
 ) -> list[Any]:
-    """Average the gradients of gathered tensors over the ranks, and return this rank's rows."""
+    """Reduce the gradients of gathered tensors over the ranks, and return this rank's rows."""
+    op = shared.copied_gradient_op()
 
     def rows_by_rank(own: Sequence[Any]) -> Array:
         parts = shared.allgather_parts_start(np.array([own]), None, process_set).wait()
         return np.array([part.sum(0) for part in parts])  # The part of a joined rank is empty.
 
-    def average(*arrays: Array) -> list[Array]:
+    def reduce(*arrays: Array) -> list[Array]:
         own, gradients = arrays[: len(inputs)], arrays[len(inputs) :]
         results = []
         for rows, gradient in zip(own, gradients, strict=True):
             counts = rows_by_rank([int(rows)])
             whole = _copy(gradient)
-            shared.allreduce_now(whole, Op.AVERAGE, 1.0, None, process_set)
+            shared.allreduce_now(whole, op, 1.0, None, process_set)
             if counts.sum() != len(whole):
                 raise PeerFailedError("a rank was lost between an allgather and its gradient")
             start = int(counts[: process_set.rank()].sum())
@@ -422,14 +424,14 @@ def _gradient_rows(
             gathered = grouped_allgather(own, process_set=process_set)
             return [tf.ensure_shape(g, t.shape) for g, t in zip(gathered, whole, strict=True)]
 
-        if _averages_over_horovod(process_set, gradients):
-            means = horovod_ops.allreduce(process_set.group(), gradients, Op.AVERAGE, 1.0, None)
+        if _reduces_over_horovod(process_set, gradients):
+            sums = horovod_ops.allreduce(process_set.group(), gradients, op, 1.0, None)
             # This call comes second, so that a rank without rows does not prune the all-reduce.
             starts = host.call(first_rows, rows, [tf.int64] * len(rows), [[]] * len(rows))
-            parts = [m[start : start + n] for m, start, n in zip(means, starts, rows, strict=True)]
+            parts = [s[start : start + n] for s, start, n in zip(sums, starts, rows, strict=True)]
             return tuple(map(tf.ensure_shape, parts, shapes)), gather
         call = _choose_call(process_set, gradients)
-        return tuple(call(average, [*rows, *gradients], types, shapes)), gather
+        return tuple(call(reduce, [*rows, *gradients], types, shapes)), gather
 
     return list(run(*whole))
 
@@ -445,36 +447,37 @@ def broadcast(
     """Return the tensor of ``root_rank`` on every rank. This is differentiable."""
 
     name = name_of(name, [tensor])
+    op = shared.copied_gradient_op()
 
     def send(array: Array) -> list[Array]:
         copy = _copy(array)
         shared.broadcast_start(copy, root_rank, name, process_set).wait()
         return [copy]
 
-    def average(array: Array) -> list[Array]:
+    def reduce(array: Array) -> list[Array]:
         copy = _copy(array)
-        shared.allreduce_now(copy, Op.AVERAGE, 1.0, None, process_set)
+        shared.allreduce_now(copy, op, 1.0, None, process_set)
         return [copy if root_in_set(process_set, root_rank) == process_set.rank() else copy * 0]
 
     @host.with_gradient
-    def average_on_root(x: Any) -> Any:
+    def reduce_on_root(x: Any) -> Any:
         def send_again(upstream: Any) -> Any:
             return broadcast(upstream, root_rank, process_set=process_set)
 
-        if _averages_over_horovod(process_set, [x]):
-            (mean,) = horovod_ops.allreduce(process_set.group(), [x], Op.AVERAGE, 1.0, None)
+        if _reduces_over_horovod(process_set, [x]):
+            (total,) = horovod_ops.allreduce(process_set.group(), [x], op, 1.0, None)
             is_root = root_in_set(process_set, root_rank) == process_set.rank()
             # With a constant factor of 0, a graph would prune the all-reduce.
             (factor,) = host.call(lambda: [np.asarray(is_root)], [], [tf.bool], [[]])
-            return mean * tf.cast(factor, x.dtype), send_again
-        return _choose_call(process_set, [x])(average, [x], [x.dtype], [x.shape])[0], send_again
+            return total * tf.cast(factor, x.dtype), send_again
+        return _choose_call(process_set, [x])(reduce, [x], [x.dtype], [x.shape])[0], send_again
 
     @host.with_gradient
     def run(x: Any) -> Any:
         def gradient(upstream: Any) -> Any:
             _record_gradient(process_set)
             upstream = tf.cast(tf.convert_to_tensor(upstream), x.dtype)
-            return average_on_root(tf.ensure_shape(upstream, x.shape))
+            return reduce_on_root(tf.ensure_shape(upstream, x.shape))
 
         group = _group_of(process_set)
         if horovod_transfers.supports(group.comm, "broadcast", [x]):
@@ -623,12 +626,12 @@ def _reducescatter(
             if op not in (Op.SUM, Op.AVERAGE):
                 raise UnsupportedError(f"reducescatter with op={op.value} has no gradient")
             _record_gradient(process_set)
-            scaled = [
-                tf.cast(g, t) * tf.cast(factors.product, t)
-                for g, t in zip(upstream, types, strict=True)
-            ]
-            if op is Op.SUM:
-                scaled = [g * tf.cast(host.count_ranks(process_set, g), g.dtype) for g in scaled]
+            scaled = []
+            for g, dtype in zip(upstream, types, strict=True):
+                size = tf.cast(host.count_ranks(process_set, g), tf.float64)
+                factor = shared.scattered_gradient_factor(op, size)
+                factor = factors.product * tf.convert_to_tensor(factor, tf.float64)
+                scaled.append(tf.cast(g, dtype) * tf.cast(factor, dtype))
             whole = grouped_allgather(scaled, process_set=process_set)
             return [tf.ensure_shape(g, t.shape) for g, t in zip(whole, inputs, strict=True)]
 

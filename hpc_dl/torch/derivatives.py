@@ -38,15 +38,10 @@ def nonlinear_gradient(
     return torch.div(total * is_chosen, chosen.detach().clamp(min=1))
 
 
-def scattered_gradient_factor(op: Op, scale: float, size: int) -> float:
-    """Return Horovod's factor for the gradient of a reduce-scatter.
-
-    Raises:
-        UnsupportedError: The op is a minimum, a maximum or a product.
-    """
+def check_scattered_gradient(op: Op) -> None:
+    """Raise ``UnsupportedError`` if a reduce-scatter with this op has no gradient."""
     if op in NONLINEAR:
         raise UnsupportedError(
             f"reducescatter with op={op.value} has no gradient; detach the tensor, or slice the "
             "result of allreduce"
         )
-    return scale * (size if op is Op.SUM else 1.0)

@@ -25,9 +25,14 @@ import torch
 from hpc_dl.comm import Op
 from hpc_dl.core.arrays import concatenate, from_host
 from hpc_dl.core.dynamo import note_unknown_length
-from hpc_dl.torch.derivatives import NONLINEAR, nonlinear_gradient, scattered_gradient_factor
+from hpc_dl.torch.derivatives import NONLINEAR, check_scattered_gradient, nonlinear_gradient
 from hpc_dl.torch.memory import buffer_of, contiguous_copy
-from hpc_dl.torch.patches import keep_collectives_in_order, register_collective, traces_scalars
+from hpc_dl.torch.patches import (
+    constant_when_compiled,
+    keep_collectives_in_order,
+    register_collective,
+    traces_scalars,
+)
 from hpc_dl.world import ProcessSet, current
 from hpc_dl.world import collectives as shared
 from hpc_dl.world.collectives import GradientCollectives, ScaleFactors
@@ -102,10 +107,17 @@ def reducescatter(
     size = process_set.size()
     rank = process_set.rank()
     rows = (tensor.shape[0] + size - 1 - rank) // size if tensor.ndim else 0
+    # As an argument, the factor is part of the key under which the backward graph is cached.
+    gradient_factor = _scattered_gradient_factor(op.value, size)
     result: Tensor = ops.reducescatter(
-        tensor, op.value, *factors, rows, size, name, process_set.process_set_id
+        tensor, op.value, *factors, rows, gradient_factor, name, process_set.process_set_id
     )
     return result
+
+
+@constant_when_compiled
+def _scattered_gradient_factor(op: str, size: int) -> float:
+    return float(shared.scattered_gradient_factor(Op(op), size))
 
 
 # --- what a compiled graph runs -------------------------------------------------------------
@@ -152,7 +164,7 @@ def _take_rows(*_: object) -> Tensor:
 
 def _allgather_backward(grad: Tensor, counts: Tensor, rows: int, set_id: int | None) -> Tensor:
     start = int(counts[: process_set_by_id(set_id).rank()].sum())
-    return _average(grad, set_id).narrow(0, start, rows).clone()
+    return _reduce_copies(grad, set_id).narrow(0, start, rows).clone()
 
 
 def _broadcast(tensor: Tensor, root: int, name: str | None, set_id: int | None) -> Tensor:
@@ -162,12 +174,12 @@ def _broadcast(tensor: Tensor, root: int, name: str | None, set_id: int | None) 
 
 
 def _broadcast_backward(grad: Tensor, root: int, set_id: int | None) -> Tensor:
-    averaged = _average(grad, set_id)
-    return averaged if current().comm.rank == root else averaged.zero_()
+    reduced = _reduce_copies(grad, set_id)
+    return reduced if current().comm.rank == root else reduced.zero_()
 
 
-def _average(grad: Tensor, set_id: int | None) -> Tensor:
-    return _allreduce(grad, Op.AVERAGE.value, 1.0, 1.0, None, set_id, None)
+def _reduce_copies(grad: Tensor, set_id: int | None) -> Tensor:
+    return _allreduce(grad, shared.copied_gradient_op().value, 1.0, 1.0, None, set_id, None)
 
 
 def _reducescatter(
@@ -176,7 +188,7 @@ def _reducescatter(
     before: float,
     after: float,
     rows: int,
-    size: int,
+    gradient_factor: float,
     name: str | None,
     set_id: int | None,
 ) -> Tensor:
@@ -273,8 +285,9 @@ def _alltoall_gradient(ctx: Any, grad: Tensor) -> Any:
 
 
 def _reducescatter_gradient(ctx: Any, grad: Tensor) -> Any:
-    op, before, after, _, size, _, _ = ctx.options
-    return _allgather_again(ctx, grad * scattered_gradient_factor(Op(op), before * after, size))
+    op, before, after, _, gradient_factor, _, _ = ctx.options
+    check_scattered_gradient(Op(op))
+    return _allgather_again(ctx, grad * (before * after * gradient_factor))
 
 
 def _define(
@@ -347,8 +360,8 @@ _define(
     _alltoall_gradient,
 )
 _define(
-    "reducescatter(Tensor tensor, str op, float before, float after, SymInt rows, int size, "
-    "str? name, int? set_id) -> Tensor",
+    "reducescatter(Tensor tensor, str op, float before, float after, SymInt rows, "
+    "float gradient_factor, str? name, int? set_id) -> Tensor",
     _reducescatter,
     lambda tensor, op, before, after, rows, *_: _with_rows(tensor, rows),
     _reducescatter_gradient,

@@ -552,7 +552,7 @@ class _Distributed(SharedParamGroups):
         """Weight this rank's gradients by its batch size, in this and later steps.
 
         Every rank must call it before ``backward()``. Without it all ranks have the same weight, as
-        in Horovod.
+        in Horovod. With a count of 0, this rank's gradients are left out, even if they are NaN.
 
         Raises:
             OptionError: ``op`` is not ``Average``, or the reduction has already started.

@@ -324,20 +324,33 @@ def live_optimizers() -> list[torch.optim.Optimizer]:
 @patch(
     "torchmetrics.metric",
     replaces=["Metric.sync"],
-    reads=["jit_distributed_available"],
-    feature="the warning about metrics that cover only one rank",
+    reads=["jit_distributed_available", "Metric._sync_dist"],
+    feature="torchmetrics metrics that cover all ranks",
 )
-def on_unsynchronized_metric(module: Any, callback: Callable[[object], None]) -> None:
-    """Call ``callback`` with each torchmetrics metric that finds no group to synchronize with."""
-    sync = module.Metric.sync
+def synchronize_metrics(module: Any) -> None:
+    """Let a torchmetrics metric synchronize over the job's ranks, unless it names other ones."""
+    own_sync = module.Metric.sync
 
-    @wraps(sync)
-    def checked_sync(metric: Any, *arguments: Any, **options: Any) -> None:
-        sync(metric, *arguments, **options)
-        is_local = options.get("should_sync", True) and not getattr(metric, "_is_synced", True)
-        # A script that decides by itself whether it is distributed needs no advice.
-        is_distributed = getattr(metric, "distributed_available_fn", None)
-        if is_local and is_distributed is module.jit_distributed_available:
-            callback(metric)
+    @wraps(own_sync)
+    def sync(
+        metric: Any,
+        dist_sync_fn: Callable[..., Any] | None = None,
+        process_group: object = None,
+        should_sync: bool = True,
+        distributed_available: Callable[[], bool] | None = None,
+    ) -> None:
+        from hpc_dl.torch.metric_states import combine_states, combines_metrics
 
-    module.Metric.sync = checked_sync
+        run = partial(own_sync, metric, dist_sync_fn, process_group, should_sync)
+        is_distributed = distributed_available or metric.distributed_available_fn
+        has_group = process_group is not None or metric.process_group is not None
+        is_default = is_distributed is module.jit_distributed_available and not has_group
+        if not (should_sync and is_default and combines_metrics()):
+            run(distributed_available)
+        elif dist_sync_fn or not metric._sync_dist.__module__.startswith("torchmetrics."):
+            run(lambda: True)  # The script has its own way to gather the states.
+        else:
+            with with_attribute(metric, "_sync_dist", lambda *_, **__: combine_states(metric)):
+                run(lambda: True)
+
+    module.Metric.sync = sync

@@ -8,7 +8,7 @@ from hpc_dl.comm.stall import REMEDY
 from hpc_dl.core.text import list_ranks
 from hpc_dl.errors import HpcDlError, MismatchError, UnsupportedError
 from hpc_dl.health.probe import user_line
-from hpc_dl.world.calls import CallSignature, allgather_text, parse_call
+from hpc_dl.world.calls import METRIC, CallSignature, allgather_text, parse_call
 
 _MAX_LISTED_RANKS = 8
 #: The kinds of the calls that reduce the gradients of a step.
@@ -103,7 +103,9 @@ def explain(
     if missing:
         ranks = list_ranks(missing, _MAX_LISTED_RANKS)
         where += f". The call {awaited.what} {awaited.name!r} is missing on {ranks}"
-    if "fit" in (one.what, two.what):  # fit() has ended on only some ranks
+    if METRIC in (one.what, two.what):
+        remedy = ". A metric covers the samples of all ranks, so its compute() is a collective"
+    elif "fit" in (one.what, two.what):  # fit() has ended on only some ranks
         remedy = f". {REMEDY}"
     elif one.what == two.what == "average":
         remedy = (

@@ -286,8 +286,8 @@ def test_other_collectives(make):
         splits.numpy(),
         [1, 2, 3],
         [1, 3] if rank == 0 else [5],
-        np.full_like(rows, 2),
-        [2, 2, 2] if rank == 0 else [4, 4, 4],
+        np.full_like(rows, 3),
+        [1, 1, 1] if rank == 0 else [5, 5, 5],
     )
     for result, values in zip(results, expected, strict=True):
         np.testing.assert_array_equal(result.numpy(), values)

@@ -92,9 +92,9 @@ def test_only_mpi_moves_tensors_through_the_host(mode, dtype, comm):
     ("collective", "expected"),
     [
         (hvd.allreduce, [[2, 3], [2, 3]]),
-        (hvd.allgather, [[1, 2], [3, 4]]),
+        (hvd.allgather, [[2, 4], [6, 8]]),
         (hvd.alltoall, [[1, 2], [3, 4]]),
-        (lambda x: hvd.broadcast(x, 1), [[0, 0], [3, 4]]),
+        (lambda x: hvd.broadcast(x, 1), [[0, 0], [6, 8]]),
     ],
     ids=["allreduce", "allgather", "alltoall", "broadcast"],
 )
@@ -108,13 +108,13 @@ def test_gradients_take_the_path_of_their_collective(mode, collective, expected,
     assert column(gradient) == expected[hvd.rank()]
 
 
-@pytest.mark.parametrize("collective", [hvd.allgather, hvd.alltoall])
-def test_a_rank_without_rows_takes_part_in_the_gradient(mode, collective):
+@pytest.mark.parametrize(("collective", "copies"), [(hvd.allgather, 2), (hvd.alltoall, 1)])
+def test_a_rank_without_rows_takes_part_in_the_gradient(mode, collective, copies):
     x = rows([[], [3, 4]][hvd.rank()])
     with tf.GradientTape() as tape:
         tape.watch(x)
         loss = tf.nn.l2_loss(mode(collective)(x))
-    assert column(tape.gradient(loss, x)) == column(x)
+    assert column(tape.gradient(loss, x)) == [copies * value for value in column(x)]
 
 
 @pytest.mark.parametrize("shape", [(0, 3), (2, 0)])

@@ -13,6 +13,7 @@ import tensorflow as tf
 from tensorflow.python.ops.op_selector import get_backward_walk_ops
 
 import hpc_dl.tensorflow as hvd
+from hpc_dl.core.launcher_env import AS_HOROVOD
 from hpc_dl.errors import MismatchError, OptionError, UnsupportedError
 from hpc_dl.tensorflow import collectives, fusion
 
@@ -165,8 +166,11 @@ def gradient(mode, function, x):
     return mode(run)(x)
 
 
-def test_gradients_are_horovods(mode):
+@pytest.mark.parametrize("as_horovod", [False, True])
+def test_gradients_are_the_adjoints_or_horovods(mode, as_horovod, monkeypatch):
+    monkeypatch.setenv(AS_HOROVOD, str(int(as_horovod)))
     n, rank = hvd.size(), hvd.rank()
+    factor = n if as_horovod else 1
     total = sum(r + 1.0 for r in ranks())
     x = mine(2)
     summed = gradient(mode, lambda x: hvd.allreduce(x, op=hvd.Sum), x)
@@ -176,13 +180,15 @@ def test_gradients_are_horovods(mode):
     pair = gradient(mode, lambda x: tf.add_n(hvd.grouped_allreduce([x, 2 * x])), x)
     np.testing.assert_allclose(pair, np.full((2, 2), 3 * total / n), rtol=1e-6)
     gathered = gradient(mode, hvd.allgather, mine(rank + 1))
-    np.testing.assert_allclose(gathered, np.full((rank + 1, 2), total / n), rtol=1e-6)
+    np.testing.assert_allclose(gathered, np.full((rank + 1, 2), total / factor), rtol=1e-6)
     sent = gradient(mode, lambda x: hvd.broadcast(x, n - 1), x)
-    np.testing.assert_allclose(sent, np.full((2, 2), total / n * (rank == n - 1)), rtol=1e-6)
+    np.testing.assert_allclose(sent, np.full((2, 2), total / factor * (rank == n - 1)), rtol=1e-6)
     swapped = gradient(mode, lambda x: hvd.alltoall(x, tf.ones([n], tf.int32))[0], mine(n))
     np.testing.assert_allclose(swapped[:, 0], [r + 1.0 for r in ranks()])
     scattered = gradient(mode, lambda x: hvd.reducescatter(x, op=hvd.Sum), mine(n))
-    np.testing.assert_allclose(scattered[:, 0], [n * (r + 1.0) for r in ranks()])
+    np.testing.assert_allclose(scattered[:, 0], [factor * (r + 1.0) for r in ranks()])
+    shard = gradient(mode, hvd.reducescatter, mine(n))
+    np.testing.assert_allclose(shard, scattered / n, rtol=1e-6)
 
 
 @pytest.mark.parametrize(
@@ -190,33 +196,32 @@ def test_gradients_are_horovods(mode):
 )
 def test_second_derivatives_equal_one_process(mode, name):
     n, rank = hvd.size(), hvd.rank()
-    # The call, all ranks' results in one process, and the factor of Horovod's gradient.
-    call, alone, factor = {
-        "sum": (lambda x: hvd.allreduce(x, op=hvd.Sum), lambda x: [tf.reduce_sum(x, 0)] * n, 1),
-        "max": (lambda x: hvd.allreduce(x, op=hvd.Max), lambda x: [tf.reduce_max(x, 0)] * n, 1),
+    # The call, and all ranks' results in one process.
+    call, alone = {
+        "sum": (lambda x: hvd.allreduce(x, op=hvd.Sum), lambda x: [tf.reduce_sum(x, 0)] * n),
+        "max": (lambda x: hvd.allreduce(x, op=hvd.Max), lambda x: [tf.reduce_max(x, 0)] * n),
         "product": (
             lambda x: hvd.allreduce(x, op=hvd.Product),
             lambda x: [tf.reduce_prod(x, 0)] * n,
-            1,
         ),
-        "allgather": (hvd.allgather, lambda x: [x] * n, 1 / n),
-        "broadcast": (lambda x: hvd.broadcast(x, 0), lambda x: [x[0]] * n, 1 / n),
-        "alltoall": (hvd.alltoall, lambda x: x, 1),
-        "reducescatter": (hvd.reducescatter, lambda x: tf.reduce_mean(x, 0), n),
+        "allgather": (hvd.allgather, lambda x: [x] * n),
+        "broadcast": (lambda x: hvd.broadcast(x, 0), lambda x: [x[0]] * n),
+        "alltoall": (hvd.alltoall, lambda x: x),
+        "reducescatter": (hvd.reducescatter, lambda x: tf.reduce_mean(x, 0)),
     }[name]
 
-    def second(function, factor, x):
+    def second(function, x):
         with tf.GradientTape() as outer:
             outer.watch(x)
             with tf.GradientTape() as inner:
                 inner.watch(x)
-                energy = factor * tf.reduce_sum(tf.cos(function(tf.sin(x))))
+                energy = tf.reduce_sum(tf.cos(function(tf.sin(x))))
             loss = tf.reduce_sum(tf.sin(inner.gradient(energy, x)))
         return outer.gradient(loss, x)
 
     x = tf.constant(np.random.default_rng(0).random((n, n, 2)) + 0.5)
-    found = mode(lambda x: second(call, 1, x))(x[rank])
-    np.testing.assert_allclose(found, second(alone, factor, x)[rank], rtol=1e-9)
+    found = mode(lambda x: second(call, x))(x[rank])
+    np.testing.assert_allclose(found, second(alone, x)[rank], rtol=1e-9)
 
 
 def test_collectives_of_a_graph_keep_the_order_of_the_program():
@@ -570,7 +575,7 @@ def test_the_gradient_of_an_allgather_skips_a_joined_rank(mode):
     found = gradient(mine()) if hvd.rank() else None
     hvd.join()
     if hvd.rank():
-        np.testing.assert_allclose(found, mine() * (1 - 1 / hvd.size()), rtol=1e-6)
+        np.testing.assert_allclose(found, mine() * (hvd.size() - 1), rtol=1e-6)
 
 
 def test_a_process_set():

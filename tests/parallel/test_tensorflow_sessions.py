@@ -68,7 +68,7 @@ def test_every_collective_and_its_gradient(session):
     expected = [[total()] * size, np.repeat(ranks, size), [size] * size, ranks, [total()]]
     for value, wanted in zip(values, expected, strict=True):
         np.testing.assert_array_equal(value, wanted)
-    assert [slope[0] for slope in slopes] == [size, 1, rank == size - 1, 1, size]
+    assert [slope[0] for slope in slopes] == [size, size, size * (rank == size - 1), 1, 1]
     if rank == 0:  # These need no other rank.
         assert session.run([hvd.size_op(), hvd.rank_op()]) == [size, 0]
 

@@ -239,7 +239,7 @@ def test_reducescatter(op):
     assert torch.allclose(hvd.synchronize(handle)[0], expected)
 
 
-# --- gradients: those of Horovod ---------------------------------------------------------
+# --- gradients: the adjoints ---------------------------------------------------------------
 
 
 def weights(shape):
@@ -272,7 +272,7 @@ def test_gradient_of_allgather():
     rows = sum(r + 1 for r in range(hvd.size()))
     (hvd.allgather(x) * weights((rows, 2))).sum().backward()
     before = sum(r + 1 for r in range(hvd.rank()))
-    expected = all_weights((rows, 2)).mean(0)[before : before + hvd.rank() + 1]
+    expected = all_weights((rows, 2)).sum(0)[before : before + hvd.rank() + 1]
     assert torch.allclose(x.grad, expected)
 
 
@@ -280,7 +280,7 @@ def test_gradient_of_broadcast():
     root = hvd.size() - 1
     x = mine().requires_grad_()
     (hvd.broadcast(x, root) * weights((3, 4))).sum().backward()
-    expected = all_weights((3, 4)).mean(0) * (hvd.rank() == root)
+    expected = all_weights((3, 4)).sum(0) * (hvd.rank() == root)
     assert torch.allclose(x.grad, expected)
 
 
@@ -297,9 +297,9 @@ def test_gradient_of_reducescatter(op):
     size = hvd.size()
     x = torch.zeros(size, 2, requires_grad=True)
     (hvd.reducescatter(x, op=op) * (hvd.rank() + 1.0)).sum().backward()
-    factor = size if op is hvd.Sum else 1
+    factor = 1 if op is hvd.Sum else 1 / size
     expected = torch.arange(1.0, size + 1).reshape(-1, 1).expand(size, 2) * factor
-    assert torch.equal(x.grad, expected)
+    assert torch.allclose(x.grad, expected)
 
 
 # --- groups and mistakes -----------------------------------------------------------------

@@ -6,6 +6,7 @@ import pytest
 import torch
 
 import hpc_dl.torch as hvd
+from hpc_dl.core.launcher_env import AS_HOROVOD
 from hpc_dl.errors import OptionError, UnsupportedError
 
 pytestmark = [
@@ -29,8 +30,8 @@ def inputs():
     return torch.rand(size, size, 3, generator=generator, dtype=torch.float64) + 0.5
 
 
-# For each collective: the call, the results of all ranks computed by one process, and whether the
-# gradient is that of the ranks' summed results (0), divided by the size (-1) or multiplied (1).
+# For each collective: the call, the results of all ranks computed by one process, and the power of
+# the size by which Horovod's gradient differs from that of the ranks' summed results.
 COLLECTIVES = {
     "sum": (lambda x: hvd.allreduce(x, op=hvd.Sum), lambda x: x.sum(0).expand_as(x), 0),
     "average": (hvd.allreduce, lambda x: x.mean(0).expand_as(x), 0),
@@ -59,25 +60,35 @@ def derivatives(function, x, ranks, factor=1.0):
     return found
 
 
-def assert_equal_derivatives(name, device, prepare=lambda call: call):
+@pytest.fixture(params=[False, True], ids=["adjoint", "as_horovod"])
+def as_horovod(request, monkeypatch):
+    monkeypatch.setenv(AS_HOROVOD, str(int(request.param)))
+    return request.param
+
+
+def assert_equal_derivatives(name, device, as_horovod, prepare=lambda call: call):
     call, alone, power = COLLECTIVES[name]
     rank, size = hvd.rank(), hvd.size()
-    expected = derivatives(alone, inputs(), range(size), float(size) ** power)
+    expected = derivatives(alone, inputs(), range(size), float(size) ** power if as_horovod else 1)
     found = derivatives(prepare(call), inputs()[rank].to(device), rank)
     torch.testing.assert_close(found, [each[rank] for each in expected])
 
 
 @pytest.mark.parametrize("name", COLLECTIVES)
-def test_three_orders_equal_one_process(name, device):
-    assert_equal_derivatives(name, device)
+def test_three_orders_equal_one_process(name, device, as_horovod):
+    assert_equal_derivatives(name, device, as_horovod)
 
 
 @pytest.mark.filterwarnings("ignore:The .grad attribute")  # Dynamo reads that of every input.
-@pytest.mark.parametrize("name", ["max", "product", "allgather", "broadcast", "scattered_sum"])
-def test_three_orders_through_the_operators(name):
+@pytest.mark.parametrize(
+    "name", ["max", "product", "allgather", "broadcast", "scattered_sum", "scattered_average"]
+)
+def test_three_orders_through_the_operators(name, as_horovod):
     # Other backends refuse a second derivative.
     torch.compiler.reset()
-    assert_equal_derivatives(name, "cpu", partial(torch.compile, backend="eager", fullgraph=True))
+    assert_equal_derivatives(
+        name, "cpu", as_horovod, partial(torch.compile, backend="eager", fullgraph=True)
+    )
 
 
 def test_ranks_with_the_same_maximum_share_its_gradient():
@@ -154,6 +165,27 @@ def test_a_collective_among_other_ranks_leaves_the_weights_alone():
     torch.testing.assert_close(model[0].weight.grad, alone[0].weight.grad)
     for each in sets:
         hvd.remove_process_set(each)
+
+
+@pytest.mark.parametrize("options", [{}, {"shard": "gradients"}])
+def test_a_rank_without_samples_is_left_out(options, device):
+    model, alone = model_with(torch.nn.Identity, device), model_with(torch.nn.Identity)
+    optimizer, plain = wrapped(model, **options), torch.optim.SGD(alone.parameters(), 0.1)
+    last = hvd.size() - 1
+    for empty in ([0], [], range(hvd.size()), [last], [last], []):
+        shares = [x[:0] if rank in empty else x for rank, x in enumerate(batches())]
+        optimizer.zero_grad()
+        optimizer.count_samples(len(shares[hvd.rank()]))
+        x = batches()[hvd.rank()].to(device)
+        mask = torch.full((len(x), 1), float(hvd.rank() not in empty), device=device)
+        ((model(x).square() * mask).sum() / mask.sum()).backward()  # NaN without samples
+        optimizer.step()
+        plain.zero_grad()
+        alone(torch.cat(shares)).square().mean().backward()
+        plain.step()
+    torch.testing.assert_close(model.state_dict(), alone.state_dict(), check_device=False)
+    with pytest.raises(OptionError, match="0 or more"):
+        optimizer.count_samples(-1)
 
 
 def test_a_closure_returns_the_weighted_loss():

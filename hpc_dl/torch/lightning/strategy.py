@@ -357,10 +357,7 @@ class _Strategy(_Base):
         self._begin_collective()
         if _is_subgroup(group):
             return super().all_gather(tensor, group, sync_grads)  # type: ignore[no-any-return]
-        gathered = hvd.allgather((tensor if sync_grads else tensor.detach())[None])
-        if gathered.requires_grad:  # Under DDP, too, a rank gets the sum of the ranks' gradients.
-            gathered.register_hook(lambda mean: mean * hvd.size())
-        return gathered
+        return hvd.allgather((tensor if sync_grads else tensor.detach())[None])
 
 
 class HpcDlStrategy(_Strategy, DDPStrategy):

@@ -28,7 +28,9 @@ class SampleWeights:
         self._name = ""
         self._since: tuple[int, int] | None = None
         """The join count and generation since which all ranks have known the same mean."""
-        self._own = self._mean = 0.0
+        self._own: float | None = None
+        self._mean = 0.0
+        """The mean count by which gradients are scaled; 0 if it is unknown, or no rank has any."""
         self._result = np.zeros(3)
         """This rank's sample count, its square and 1, which the all-reduce replaces with means."""
         self._is_counted = False
@@ -46,10 +48,10 @@ class SampleWeights:
             has_passes: Whether this step has accumulated gradients that have not been sent.
 
         Raises:
-            OptionError: The count is not positive, or differs from that of gradients already sent.
+            OptionError: The count is negative, or differs from that of gradients already sent.
         """
-        if not number > 0:
-            raise OptionError(f"count_samples({number}); give a number above 0")
+        if not number >= 0:
+            raise OptionError(f"count_samples({number}); give a number of 0 or more")
         if number != self._own and (is_late or self._work is not None):
             raise OptionError(
                 f"count_samples({number:g}) between backward(), which has reduced the gradients, "
@@ -68,7 +70,7 @@ class SampleWeights:
     @property
     def are_counted(self) -> bool:
         """Whether ``count`` has been called, so that the ranks have weights."""
-        return bool(self._own)
+        return self._own is not None
 
     def copy(self) -> "SampleWeights":
         """Return weights with the same sample count, for a copy of the optimizer."""
@@ -82,7 +84,7 @@ class SampleWeights:
         Args:
             wait: Whether to wait for the current mean, because results cannot be corrected later.
         """
-        if not self._own:
+        if self._own is None:
             return
         if self._work is None:
             group = self._process_set.group()
@@ -100,13 +102,14 @@ class SampleWeights:
                 self._mean = self._new_mean()
         new = [p for p in parameters if p.grad is not None and p not in self._scaled]
         self._scaled.update(new)
-        _multiply(new, self._own / self._mean)
+        _multiply(new, self._own / self._mean if self._own else 0.0)
 
     def correct(self, parameters: Iterable[torch.Tensor]) -> None:
         """Correct the reduced gradients if the mean has changed. Every rank must call it."""
         if self._work is not None:
             mean = self._new_mean()
-            _multiply([p for p in parameters if p.grad is not None], self._mean / mean)
+            if mean:  # Otherwise all ranks have sent zeros.
+                _multiply([p for p in parameters if p.grad is not None], self._mean / mean)
             self._mean = mean
             self._is_counted = False
             self._check_collectives()
@@ -114,10 +117,12 @@ class SampleWeights:
 
     def scaled(self, gradient: torch.Tensor) -> torch.Tensor:
         """Return a closure's loss, or a gradient that came after the reduction, weighted."""
-        if not self._mean:
+        if self._own is None or self._since is None:
             return gradient
         self._check_collectives()
-        return gradient * (self._own / self._mean)
+        if not self._own:
+            return torch.zeros_like(gradient)
+        return gradient * (self._own / self._mean) if self._mean else gradient
 
     def _check_collectives(self) -> None:
         # Every rank can tell from the variance whether the counts differ. Joined ranks send zeros.
@@ -140,9 +145,15 @@ class SampleWeights:
         return float(self._result[0])
 
 
+@torch.no_grad()
 def _multiply(parameters: list[torch.Tensor], factor: float) -> None:
     """Multiply gradients in place."""
     if abs(factor - 1.0) > 1e-15:  # Averages of equal numbers are rounded.
         for p in parameters:
             assert p.grad is not None
-            p.grad.detach().mul_(factor)
+            # These operations give a sparse tensor new values, which an alias would keep to itself.
+            gradient = p.grad if p.grad.is_sparse else p.grad.detach()
+            if factor:
+                gradient.mul_(factor)
+            else:  # The gradient of a mean over no samples may be NaN.
+                gradient.zero_()

@@ -6,32 +6,36 @@ from launches import Launch
 pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
 
 SCRIPT = """
-import warnings, torch, torchmetrics, hpc_dl.torch as hvd
+import torch, torchmetrics, hpc_dl.torch as hvd
 from hpc_dl.observe.provenance import versions
 
-def error(**options):
+def mean(**options):
     metric = torchmetrics.MeanMetric(**options)
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        metric(float(RANK))  # A batch's value is local under DDP too.
-        assert not caught
-        return float(metric.compute()), [str(each.message) for each in caught]
+    assert metric(float(RANK)) == RANK  # A batch's value is local under DDP too.
+    return float(metric.compute())
 
 hvd.init("mpi")
-value, (warning,) = error()
-assert value == RANK and "MeanMetric" in warning and "process_group=True" in warning
-assert error(sync_on_compute=False) == (RANK, [])
+assert mean() == 0.5 and mean(sync_on_compute=False) == RANK
+assert not torch.distributed.is_initialized()
 hvd.init(process_group=True)
-assert error() == (0.5, [])
+assert mean() == 0.5
+assert mean(process_group=torch.distributed.new_subgroups(1)[0]) == RANK
 
 # ASE reads files on rank 0 alone if it finds the package.
 assert "mpi4py" not in sys.modules and "mpi4py" in versions()
 import mpi4py.MPI
 from mpi4py import MPI
 assert mpi4py.MPI is MPI and MPI.COMM_WORLD.allreduce(1) == 2 and "mpi4py" in sys.modules
+
+print("passed", flush=True)
+if RANK == 0:
+    mean()
 """
 
 
-def test_mpi_stays_unseen_and_metrics_cover_all_ranks_or_warn(launch: Launch) -> None:
+def test_mpi_stays_unseen_and_metrics_cover_all_ranks_or_end_the_job(launch: Launch) -> None:
     done = launch(SCRIPT)
-    assert done.code == 0, done.err
+    assert done.out.count("passed") == 2, done.err
+    assert done.code != 0
+    assert "'MeanMetric'" in done.err, done.err
+    assert "sync_on_compute=False" in done.err

@@ -68,8 +68,7 @@ def test_a_gradient_that_is_none_is_named_in_the_error(collective):
         hvd.shutdown()
 
 
-def test_a_loss_of_gathered_tensors_is_multiplied_by_the_number_of_ranks():
-    """As docs/torch.md says: the gradient is averaged twice, like Horovod's."""
+def test_a_loss_of_gathered_tensors_needs_no_factor():
     x = torch.arange(6.0).reshape(3, 2)
 
     def loss_of(rows: torch.Tensor) -> torch.Tensor:
@@ -80,7 +79,7 @@ def test_a_loss_of_gathered_tensors_is_multiplied_by_the_number_of_ranks():
         try:
             p = torch.nn.Parameter(torch.tensor([0.1, -0.2]))
             optimizer = hvd.DistributedOptimizer(torch.optim.SGD([p], lr=1.0))
-            (loss_of(hvd.allgather(x[comm.rank : comm.rank + 1] * p)) * hvd.size()).backward()
+            loss_of(hvd.allgather(x[comm.rank : comm.rank + 1] * p)).backward()
             optimizer.step()
             return p.detach()
         finally:
