@@ -25,6 +25,9 @@ bench-startup: .venv/stamp-all  ## time from command to exit of a three-step scr
 bench-rehearse: .venv/stamp-all  ## time of `hpc-dl rehearse` for the quick start, against launching it
 	$(PYTHON) benchmarks/rehearse.py
 
+bench-compare: .venv/stamp-all  ## time of `hpc-dl compare` for 1,000 runs
+	$(PYTHON) benchmarks/compare.py
+
 bench-ddp: .venv/stamp-all  ## step time of DDP over gloo and over the hpc_dl backend
 	$(PYTHON) benchmarks/ddp.py
 

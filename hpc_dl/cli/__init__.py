@@ -30,6 +30,7 @@ _SECTIONS = {
         "top": "Show live throughput and stragglers per rank.",
         "stacks": "Show what each rank is doing, and why a job hangs.",
         "report": "Write an HTML report of a run.",
+        "compare": "Compare, rank and average the results of runs.",
     },
     "Manage checkpoints and datasets": {
         "checkpoint": "List, verify, prune and export checkpoints.",

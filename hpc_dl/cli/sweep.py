@@ -1,38 +1,18 @@
-"""``hpc-dl sweep``: submit a grid search as one job array, and rank and tabulate its results."""
+"""``hpc-dl sweep``: submit a grid search as one job array, and compare its results."""
 
-import csv
 import itertools
-import json
 import re
-from collections.abc import Mapping, Sequence
-from pathlib import Path
-from typing import Any, NamedTuple
+from collections.abc import Sequence
+from typing import Any
 
 import click
-from rich.markup import escape
-from rich.table import Table
 
-from hpc_dl.cli.output import console
-from hpc_dl.cli.run_status import COMPLETE, STATES, UNFINISHED, find_run, task_state
+from hpc_dl.cli.compare import compare, comparison_options
+from hpc_dl.cli.run_selection import select_runs
+from hpc_dl.cli.run_status import find_run
 from hpc_dl.cli.submit import JobRequest, ScriptCommand, job_settings, submit_job
-from hpc_dl.errors import DataError, OptionError
+from hpc_dl.errors import OptionError
 from hpc_dl.launch.slurm import record
-from hpc_dl.observe.divergence import non_finite
-from hpc_dl.observe.metrics import is_number, read_metrics, steps_over_epochs, training_steps
-from hpc_dl.observe.plots import comparison
-from hpc_dl.observe.run_directory import METRICS, SUMMARY
-
-#: Metrics that are always shown if the runs have them.
-_COLUMNS = (
-    *("test_accuracy", "test_loss", "seconds", "images_per_second", "tokens_per_second"),
-    "bytes_sent",
-)
-#: By default, runs are ranked by the first of these that they report.
-_DEFAULT_METRICS = ("test_accuracy", "val_accuracy", "accuracy", "test_loss", "val_loss", "loss")
-#: Words in the names of metrics for which lower is better.
-_COSTS = {"loss", "error", "err", "perplexity", "ppl", "nll", "mse", "rmse", "mae", "wer", "cer"}
-_COSTS |= {"fid", "bpb", "seconds", "bytes", "memory", "mape", "rmsle", "latency", "runtime"}
-_NUMBER = re.compile(r"[-+]?[0-9]*\.?[0-9]+(e[-+]?[0-9]+)?", re.IGNORECASE)
 
 #: An escaped comma, a bracket, or a comma that does not continue a spec such as
 #: ``topk:ratio=0.01,momentum=0.9``.
@@ -143,57 +123,23 @@ def _has_several_values(argument: str) -> bool:
 
 @command.command("report")
 @click.argument("run", required=False, metavar="[RUN|JOB]")
-@click.option(
-    "--metric",
-    help="Metric to rank by. Default: the first of test_accuracy, val_accuracy, accuracy, "
-    "test_loss, val_loss and loss that the runs report.",
-)
-@click.option(
-    "--lowest/--highest",
-    default=None,
-    help="Whether lower or higher values are better. Default: lower for a loss, error, perplexity "
-    "or time, and higher otherwise.",
-)
-def report(run: str | None, metric: str | None, lowest: bool | None) -> None:
-    """Compare the runs of a sweep in a table, and write sweep.csv and sweep.png.
-
-    Complete runs come first, from best to worst. Unfinished runs follow with their latest values,
-    and diverged runs come last.
+@comparison_options
+def report(run: str | None, **options: Any) -> None:
+    """Compare the runs of a sweep as `hpc-dl compare` does, and write sweep.csv and sweep.png.
 
     \b
     Examples:
       hpc-dl sweep report
-      hpc-dl sweep report runs/digits-20261218-150000 --metric test_loss
+      hpc-dl sweep report runs/digits-20261218-150000 --metric val_loss --lowest
     """
     folder = find_run(run)
-    tasks = [
-        {name.removesuffix("="): value for name, value in task.items()}
-        for task in record.read(folder).tasks
-    ]
-    if not tasks:
+    if not record.read(folder).tasks:
         raise OptionError(
-            f"{folder} is not a sweep; use `hpc-dl report` for a single run, or start a sweep with "
+            f"{folder} is not a sweep; use `hpc-dl compare` for other runs, or start a sweep with "
             "`hpc-dl sweep SCRIPT --grid ...`"
         )
-    results: list[Result] = [
-        read_result(folder / str(number), task) for number, task in enumerate(tasks)
-    ]
-    if not any(result.epochs for result in results):
-        raise OptionError(f"no run of {folder} has recorded metrics yet; see `hpc-dl status`")
-    metric = choose_metric(results, metric)
-    lowest = lower_is_better(metric) if lowest is None else lowest
-    results = rank(results, metric, lowest)
-    console().print(make_table(results, metric))
-    click.echo(f"ranked by {metric}, {'lowest' if lowest else 'highest'} first")
-    lines = [
-        (r.label if r.state == COMPLETE else f"{r.label} ({r.state})", r.epochs) for r in results
-    ]
-    try:
-        write_csv(results, folder / "sweep.csv", metric)
-        comparison(lines, folder / "sweep.png", metric)
-    except OSError as error:
-        raise DataError(f"cannot write {error.filename or folder}: {error.strerror}") from error
-    click.echo(f"written to {folder / 'sweep.csv'} and {folder / 'sweep.png'}")
+    runs = select_runs([str(folder)])
+    compare(runs, plot=folder / "sweep.png", csv=folder / "sweep.csv", **options)
 
 
 def grid(texts: Sequence[str], has_keys: bool = False) -> list[dict[str, str]]:
@@ -261,142 +207,3 @@ def _split_values(text: str) -> list[str]:
             "end; close it"
         )
     return [*values, last]
-
-
-class Result(NamedTuple):
-    """A task of a sweep: its settings, its summary, and its records by epoch or step."""
-
-    task: Mapping[str, str]
-    summary: Mapping[str, Any]
-    epochs: list[dict[str, Any]]
-    state: str = UNFINISHED
-
-    @property
-    def label(self) -> str:
-        """The task's settings, on one line."""
-        return "  ".join(f"{key} {value}" for key, value in self.task.items())
-
-    def value(self, metric: str) -> float | None:
-        """Return the last value of a metric, which may be NaN; None if it was never reported."""
-        for values in (self.summary, *reversed(self.epochs)):
-            if is_number(values.get(metric)):
-                return float(values[metric])
-            if metric in (found := non_finite(values)):
-                return float(found[metric])
-        return None
-
-
-def read_result(folder: Path, task: Mapping[str, str]) -> Result:
-    """Read the directory of a task, which need not exist yet.
-
-    Raises:
-        DataError: Its summary or metrics are corrupt.
-    """
-    try:
-        summary = json.loads((folder / SUMMARY).read_bytes())
-    except OSError:
-        summary = {}
-    except (ValueError, RecursionError) as error:
-        raise DataError(f"{folder / SUMMARY} is not valid JSON: {error}") from error
-    if not isinstance(summary, dict):
-        raise DataError(f"{folder / SUMMARY} does not hold a JSON object")
-    epochs = read_metrics(folder / METRICS) if (folder / METRICS).exists() else []
-    return Result(task, summary, epochs, task_state(folder))
-
-
-def choose_metric(results: Sequence[Result], given: str | None) -> str:
-    """Return the metric to rank by.
-
-    Raises:
-        OptionError: No run reports the given metric.
-    """
-    for name in _DEFAULT_METRICS if given is None else [given]:
-        if _has(results, name):
-            return name
-    records = [values for result in results for values in result.epochs]
-    names = dict.fromkeys(name for values in records for name in values)
-    reported = [name for name in names if name not in ("epoch", "step") and _has(results, name)]
-    if given is not None:
-        raise OptionError.unknown("metric", given, reported)
-    if not reported:
-        raise OptionError("no run of this sweep has reported a metric; call hvd.report(loss=...)")
-    return reported[0]
-
-
-def lower_is_better(metric: str) -> bool:
-    """Guess from the name of a metric whether it is a cost.
-
-    >>> lower_is_better("val/loss"), lower_is_better("images_per_second")
-    (True, False)
-    """
-    words = re.findall(r"[a-z]+", re.sub(r"(?<=[a-z])(?=[A-Z])", "_", metric).lower())
-    if "per" in words:
-        at = words.index("per")
-        if words[at + 1 :] in (["s"], ["sec"], ["second"]):  # a throughput
-            return False
-        words = words[:at]
-    is_loss = any(word.endswith("loss") for word in words)
-    return is_loss or words[-1:] == ["time"] or not _COSTS.isdisjoint(words)
-
-
-def rank(results: Sequence[Result], metric: str, lowest: bool) -> list[Result]:
-    """Sort the results by state, and within each state from best to worst."""
-
-    def key(result: Result) -> tuple[int, bool, float]:
-        value, state = result.value(metric), STATES.index(result.state)
-        if not is_number(value):
-            return state, True, 0.0
-        return state, False, value if lowest else -value
-
-    return sorted(results, key=key)
-
-
-def make_table(results: Sequence[Result], metric: str) -> Table:
-    """Return the table for the terminal."""
-    columns = [name for name in dict.fromkeys((metric, *_COLUMNS)) if _has(results, name)]
-    table = Table(show_edge=False)
-    for name in results[0].task:
-        table.add_column(escape(name), overflow="fold")
-    for name in (*columns, _unit(results)):
-        table.add_column(escape(name.replace("_", " ")), justify="right")
-    for result in results:
-        values = [result.value(name) for name in columns]
-        shown = ["" if value is None else f"{value:,.4g}" for value in values]
-        length = f"{_length(result)}" + ("" if result.state == COMPLETE else f", {result.state}")
-        table.add_row(*map(escape, result.task.values()), *shown, length)
-    return table
-
-
-def write_csv(results: Sequence[Result], path: Path, metric: str) -> None:
-    """Write the table for spreadsheets."""
-    # The usual columns keep their places, whichever metric the runs are ranked by.
-    columns = [name for name in dict.fromkeys((*_COLUMNS, metric)) if _has(results, name)]
-    with path.open("w", newline="", encoding="utf-8", errors="replace") as file:
-        writer = csv.writer(file)
-        writer.writerow(map(_as_text, [*results[0].task, *columns, _unit(results), "state"]))
-        for result in results:
-            values = [result.value(name) for name in columns]
-            settings = map(_as_text, result.task.values())
-            writer.writerow([*settings, *values, _length(result), result.state])
-
-
-def _as_text(cell: str) -> str:
-    """Prefix a cell with an apostrophe if a spreadsheet would evaluate it as a formula."""
-    is_formula = cell.lstrip().startswith(("=", "+", "-", "@")) and not _NUMBER.fullmatch(cell)
-    return f"'{cell}" if is_formula else cell
-
-
-def _unit(results: Sequence[Result]) -> str:
-    has_steps = any("step" in values for result in results for values in result.epochs)
-    return "steps" if has_steps else "epochs"
-
-
-def _length(result: Result) -> int:
-    """Return the number of epochs or steps that a task has trained."""
-    if result.epochs and "step" in result.epochs[-1]:
-        return steps_over_epochs(training_steps(result.epochs))[-1]
-    return len(result.epochs)
-
-
-def _has(results: Sequence[Result], metric: str) -> bool:
-    return any(result.value(metric) is not None for result in results)

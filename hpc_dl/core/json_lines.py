@@ -89,6 +89,8 @@ def parse_lines(lines: Iterable[Line], parse: Callable[[Line], T]) -> List[T]:
     """Return the parsed lines, without the damaged ones."""
     found = []
     for line in lines:
-        with suppress(ValueError, TypeError, KeyError, RecursionError):
+        try:
             found.append(parse(line))
+        except (ValueError, TypeError, KeyError, RecursionError):
+            continue
     return found

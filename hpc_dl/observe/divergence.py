@@ -13,7 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from hpc_dl.core.json_lines import parse_fields, parse_object, read_tails
+from hpc_dl.core.json_lines import parse_fields, parse_lines, parse_object, read_tails
 from hpc_dl.core.retries import retry, without_waiting
 from hpc_dl.observe.metrics import to_json
 from hpc_dl.observe.run_directory import METRICS
@@ -25,6 +25,7 @@ ROLLBACKS = "rollbacks.jsonl"
 
 #: JSON has no NaN, so such a metric is stored as null. This key lists the non-finite metrics.
 NON_FINITE = "non_finite"
+_NON_FINITE_WORDS = (NON_FINITE.encode(), b"NaN", b"Infinity")
 _TRAINING = {"loss", "train", "training", "total", "step", "batch", "epoch"}
 _EVALUATION = {"val", "valid", "validation", "eval", "test", "dev"}
 #: Words of metrics that are not a loss, or that start at infinity.
@@ -201,8 +202,11 @@ def describe_divergence(run: Path) -> str:
     """
     if (divergence := read_divergence(run)) is not None:
         return str(divergence)
-    for records, is_whole in read_tails(run / METRICS, parse_object):
-        found = _first_of_last_non_finite(records)
+    for lines, is_whole in read_tails(run / METRICS, bytes):
+        text = b"".join(lines)
+        if not any(word in text for word in _NON_FINITE_WORDS):  # Parsing takes far longer.
+            break
+        found = _first_of_last_non_finite(parse_lines(lines, parse_object))
         if found is None:
             break
         name, record, follows_finite = found

@@ -193,6 +193,10 @@ def read_intact(path: Path) -> tuple[list[dict[str, Any]], str]:
             lines = retry(path.read_bytes, path).split(b"\n")[:-1]
     except OSError as error:
         raise DataError(f"{path}: cannot be read ({error.strerror})") from error
+    with suppress(ValueError, RecursionError):  # One call of the parser takes a third of the time.
+        whole = json.loads(b"[" + b",".join(lines) + b"]")
+        if len(whole) == len(lines) and set(map(type, whole)) <= {dict}:
+            return whole, ""
     decoded = list(map(_decode, lines))
     records = [record for record in decoded if isinstance(record, dict)]
     for number, problem in enumerate(decoded, 1):
@@ -207,7 +211,7 @@ def is_number(value: object) -> TypeGuard[float]:
     return isinstance(value, int | float) and abs(value) <= sys.float_info.max
 
 
-def training_steps(records: Iterable[Mapping[str, Any]]) -> list[int]:
+def training_steps(records: Sequence[Mapping[str, Any]]) -> list[int]:
     """Return the training step at which each record was written.
 
     This is the record's ``step``, except for metrics with their own count, such as an accuracy
@@ -217,6 +221,9 @@ def training_steps(records: Iterable[Mapping[str, Any]]) -> list[int]:
     >>> training_steps([loss | {"step": 50}, accuracy | {"step": 1}, loss | {"step": 51}])
     [50, 50, 51]
     """
+    given: list[Any] = [record.get("step") for record in records]
+    if set(map(type, given)) == {int} and given == sorted(given):  # There is only one count.
+        return given
     steps: list[int] = []
     current = 0
     epoch = None

@@ -1,13 +1,16 @@
-"""Plot learning curves, sweep comparisons and scaling results as PNG files, with matplotlib."""
+"""Plot learning curves, comparisons of runs and scaling results, with matplotlib."""
 
 import importlib.util
 import os
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
 
 from hpc_dl.core.retries import retry, without_waiting
-from hpc_dl.errors import MissingComponentError
-from hpc_dl.observe.metrics import is_number, steps_over_epochs, training_steps
+from hpc_dl.errors import MissingComponentError, OptionError
+from hpc_dl.observe.metrics import is_number
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -22,10 +25,20 @@ _COLOURS = ("#0072b2", "#d55e00", "#009e73", "#cc79a7", "#e69f00", "#56b4e9", "#
 _OTHERS = "#bbbbbb"
 #: Longer labels would push the axes out of the figure.
 _MAX_LABEL = 70
-Records = Sequence[Mapping[str, Any]]
+_MAX_PANELS = 12
+_FORMATS = (".png", ".pdf", ".svg")
 
 _MEASURED = "#2a6fbb"
 _IDEAL = "#999999"
+
+
+class Curve(NamedTuple):
+    """The values of one metric during a run, or their mean over several runs."""
+
+    steps: NDArray[np.float64]
+    seconds: NDArray[np.float64]
+    values: NDArray[np.float64]
+    deviation: NDArray[np.float64] | None = None
 
 
 def check_matplotlib() -> None:
@@ -40,6 +53,28 @@ def check_matplotlib() -> None:
         )
 
 
+def check_figure_path(path: str | os.PathLike[str]) -> None:
+    """Check that `comparison` can write a file of this type.
+
+    Raises:
+        MissingComponentError: matplotlib is not installed.
+        OptionError: The file has another suffix.
+    """
+    check_matplotlib()
+    if not os.fspath(path).lower().endswith(_FORMATS):
+        raise OptionError(f"{path}: the name of a figure must end in one of {', '.join(_FORMATS)}")
+
+
+def _new_figure(width: float, height: float) -> "Figure":
+    check_matplotlib()
+    from matplotlib.backends.backend_agg import FigureCanvasAgg
+    from matplotlib.figure import Figure
+
+    figure = Figure(figsize=(width, height), dpi=150, layout="constrained")
+    FigureCanvasAgg(figure)  # Render to files only, whichever backend the script uses.
+    return figure
+
+
 def two_panels(width: float, height: float, **options: Any) -> "tuple[Figure, tuple[Axes, Axes]]":
     """Return a new figure with two panels side by side.
 
@@ -50,12 +85,7 @@ def two_panels(width: float, height: float, **options: Any) -> "tuple[Figure, tu
     Raises:
         MissingComponentError: matplotlib is not installed.
     """
-    check_matplotlib()
-    from matplotlib.backends.backend_agg import FigureCanvasAgg
-    from matplotlib.figure import Figure
-
-    figure = Figure(figsize=(width, height), dpi=150, layout="constrained")
-    FigureCanvasAgg(figure)  # Render to files only, whichever backend the script uses.
+    figure = _new_figure(width, height)
     left, right = figure.subplots(1, 2, **options)
     return figure, (left, right)
 
@@ -119,58 +149,61 @@ def _panel(axes: "Axes", records: Sequence[Mapping[str, Any]], metric: str) -> N
 
 
 def comparison(
-    runs: Sequence[tuple[str, Records]],
-    path: str | os.PathLike[str],
-    metric: str = "test_accuracy",
+    runs: Sequence[tuple[str, Mapping[str, Curve]]], path: str | os.PathLike[str], unit: str
 ) -> None:
-    """Plot one metric of several runs, against epochs or steps and against time, as a PNG.
+    """Plot the metrics of several runs, each in a panel. A single one is also plotted against time.
 
     Args:
-        runs: The label and records of each run, best first. The first seven are colored, and the
-            rest are gray.
-        path: The output file.
-        metric: The metric to plot.
+        runs: The label and the curves of each run, best first. The first seven are colored, and
+            the rest are gray.
+        path: The output file, whose suffix selects the format.
+        unit: The name for `Curve.steps`, such as ``epoch``.
 
     Raises:
         MissingComponentError: matplotlib is not installed.
     """
-    figure, (by_epoch, by_time) = two_panels(11, 4.6, sharey=True)
+    metrics = list(dict.fromkeys(name for _, curves in runs for name in curves))
+    panels = [(metric, False) for metric in metrics[:_MAX_PANELS]]
+    if len(panels) == 1:
+        panels.append((metrics[0], True))
+    columns = 3 if len(panels) in (3, 5, 6) or len(panels) > 8 else 2
+    rows = -(-len(panels) // columns)
+    figure = _new_figure(11, 1.2 + 3.4 * rows)
+    from matplotlib.lines import Line2D
     from matplotlib.ticker import MaxNLocator
 
-    counts_steps = any("step" in record for _, records in runs for record in records)
-    _comparison_panel(by_epoch, runs, "step" if counts_steps else "epoch", metric)
-    _comparison_panel(by_time, runs, "seconds", metric)
-    by_epoch.set_ylabel(literal(metric.replace("_", " ")), color=_INK)
-    by_epoch.xaxis.set_major_locator(MaxNLocator(integer=True))
-    by_time.set_xlabel("training time (s)", color=_INK)
-    lines, labels = by_epoch.get_legend_handles_labels()
-    if lines:
+    for number, (metric, by_time) in enumerate(panels, 1):
+        axes = figure.add_subplot(rows, columns, number)
+        for place, (_, curves) in reversed([*enumerate(runs)]):  # Draw the best run on top.
+            if metric in curves:
+                _draw_curve(axes, curves[metric], by_time, place)
+        axes.set_xlabel("training time (s)" if by_time else unit, color=_INK)
+        axes.set_ylabel(literal(metric), color=_INK)
+        if not by_time:
+            axes.xaxis.set_major_locator(MaxNLocator("auto", integer=True))
+        draw_frame(axes)
+    named = {x: literal(run[0]) for x, run in zip(_COLOURS, runs, strict=False) if run[1]}
+    if others := sum(bool(curves) for _, curves in runs[len(_COLOURS) :]):
+        named[_OTHERS] = f"{others:,} more"
+    if named:
+        lines = [Line2D([], [], color=colour, linewidth=1.8) for colour in named]
         options: dict[str, Any] = {"ncols": 2, "frameon": False, "fontsize": 9}
-        figure.legend(lines[::-1], labels[::-1], loc="outside lower center", **options)
-    figure.savefig(path, format="png")
+        figure.legend(lines, named.values(), loc="outside lower center", **options)
+    if len(metrics) > _MAX_PANELS:
+        figure.suptitle(f"the first {_MAX_PANELS} of {len(metrics):,} metrics", color=_INK)
+    figure.savefig(path)
 
 
-def _comparison_panel(
-    axes: "Axes", runs: Sequence[tuple[str, Records]], across: str, metric: str
-) -> None:
-    for place, (label, records) in reversed([*enumerate(runs)]):  # Draw the best run on top.
-        xs: Sequence[Any] = [record.get(across) for record in records]
-        if across == "step":
-            xs = steps_over_epochs(training_steps(records))
-        pairs = zip(xs, (record.get(metric) for record in records), strict=True)
-        points = [(x, y) for x, y in pairs if is_number(x) and is_number(y)]
-        if points:
-            named = place < len(_COLOURS)
-            axes.plot(
-                *zip(*points, strict=True),
-                "o-" if named and len(points) <= 100 else "-",
-                color=_COLOURS[place] if named else _OTHERS,
-                label=f"{points[-1][1]:.4g}  {literal(label)}" if named else None,
-                markersize=4,
-                linewidth=1.8 if named else 1.0,
-            )
-    axes.set_xlabel(across, color=_INK)
-    draw_frame(axes)
+def _draw_curve(axes: "Axes", curve: Curve, by_time: bool, place: int) -> None:
+    xs = curve.seconds if by_time else curve.steps
+    is_named = place < len(_COLOURS)
+    colour = _COLOURS[place] if is_named else _OTHERS
+    style = "o-" if len(xs) <= (100 if is_named else 1) else "-"
+    axes.plot(xs, curve.values, style, color=colour, markersize=4, linewidth=1.8 if is_named else 1)
+    if curve.deviation is not None and is_named:
+        low = curve.values - curve.deviation
+        high = curve.values + curve.deviation
+        axes.fill_between(xs, low, high, color=colour, alpha=0.2, linewidth=0)
 
 
 def scaling_chart(

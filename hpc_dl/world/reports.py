@@ -32,7 +32,7 @@ def report(
     """Report training metrics, after every step or at any other interval.
 
     The metrics drive the progress bar, are written to ``metrics.jsonl`` in the run directory, and
-    appear in ``hpc-dl top``, ``status``, ``report`` and ``sweep report``. Any rank may call this
+    appear in ``hpc-dl top``, ``status``, ``report`` and ``compare``. Any rank may call this
     function, but only the values of rank 0 are recorded. It does not synchronize the ranks.
 
     Only the first call, and those for step ``of``, wait for the file system. Other records are

@@ -41,7 +41,9 @@ def test_a_sweep_trains_with_every_setting_and_compares_them(
         *("--set", "preflight=false", "--run-dir", "study", "--wait", "--", "--epochs", 1),
     )
     assert done.returncode == 0, done.stderr
-    report = cluster.hpc_dl(tmp_path, "sweep", "report", "study")
+    report = cluster.hpc_dl(
+        tmp_path, "sweep", "report", "study", "--metric", "test_accuracy", "--highest"
+    )
     assert report.returncode == 0, report.stderr
     with (tmp_path / "study" / "sweep.csv").open() as file:
         rows = list(csv.DictReader(file))

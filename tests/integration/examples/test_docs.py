@@ -63,7 +63,7 @@ ELSEWHERE = {
     ],
     "cluster/test_plain_sbatch.py": ["sbatch slurm/srun.sbatch"],
     "cluster/test_watch.py": ["hpc-dl status", "hpc-dl logs -f"],
-    "unit/cli/test_sweep_report.py": ["hpc-dl sweep report"],
+    "unit/cli/test_sweep_report.py": ["hpc-dl sweep report --metric test_accuracy --highest"],
     "cluster/test_sweep.py": [
         "hpc-dl sweep jobs/resnet50.py --grid batch-size=32,64 --grid lr=0.0125,0.025 "
         "--max-parallel 2 --site generic-gpu --nodes 4 --time 12:00:00 "

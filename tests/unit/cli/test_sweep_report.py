@@ -9,7 +9,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from hpc_dl.cli import main
-from hpc_dl.cli.sweep import grid, lower_is_better
+from hpc_dl.cli.sweep import grid
 from hpc_dl.errors import OptionError
 from hpc_dl.launch.slurm.record import Record
 from hpc_dl.observe.reporter import Reporter
@@ -65,21 +65,21 @@ def read_csv(run: Path, *columns: str) -> list[tuple[str, ...]]:
 def test_complete_runs_come_first_and_diverged_ones_last(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("hpc_dl.cli.sweep.comparison", lambda *_: None)  # Drawing is slow.
+    monkeypatch.setattr("hpc_dl.cli.compare.comparison", lambda *_: None)  # Drawing is slow.
     tasks = {"nan": [0.1, NAN], "queued": [], "early": [0.2], "worse": [1, 0.5], "best": [1, 0.4]}
     make_sweep(tmp_path, tasks)  # type: ignore[arg-type]
-    for options in ((), ("--metric", "val_loss")):
-        assert "2, diverged" in report(tmp_path, *options).output
-        assert read_csv(tmp_path, "tag", "val_loss", "state") == [
-            ("best", "0.4", "complete"),
-            ("worse", "0.5", "complete"),
-            ("early", "0.2", "not finished"),
-            ("queued", "", "not finished"),
-            ("nan", "nan", "diverged"),
-        ]
-    assert "highest first" in report(tmp_path, "--highest").output
-    assert read_csv(tmp_path, "tag")[0] == ("worse",)
-    unknown = report(tmp_path, "--metric", "val_los")
+    monkeypatch.setenv("PATH", "")  # Without Slurm, the files decide.
+    assert report(tmp_path).exit_code == 0
+    assert read_csv(tmp_path, "tag") == [(tag,) for tag in tasks]
+    assert "diverged" in report(tmp_path, "--metric", "val_loss", "--lowest").output
+    assert read_csv(tmp_path, "tag", "val_loss", "state") == [
+        ("best", "0.4", "finished"),
+        ("worse", "0.5", "finished"),
+        ("early", "0.2", "not finished"),
+        ("queued", "", "not finished"),
+        ("nan", "0.1", "diverged"),
+    ]
+    unknown = report(tmp_path, "--metric", "val_los", "--lowest")
     assert unknown.exit_code == 2
     assert "did you mean 'val_loss'" in unknown.output
     page = CliRunner().invoke(main, ["report", str(tmp_path)], catch_exceptions=False)
@@ -91,17 +91,11 @@ def test_complete_runs_come_first_and_diverged_ones_last(
 def test_settings_stay_text_in_the_table_the_figure_and_spreadsheets(tmp_path: Path) -> None:
     tags = ["=1+1", "@SUM(A1)", "-2+3", "$SCRATCH/a_b_c/$USER", "[/bold]", "-1e-3", "x" * 400]
     make_sweep(tmp_path, {tag: [0, -n] for n, tag in enumerate(tags)}, metric="$r_a_b$")
-    done = report(tmp_path)
-    assert "ranked by $r_a_b$, highest first" in done.output
+    done = report(tmp_path, "--metric", "$r_a_b$", "--highest")
+    assert "ranked by the highest $r_a_b$" in done.output
     assert "[/bold]" in done.output
     assert [tag for (tag,) in read_csv(tmp_path, "tag")] == [f"'{t}" for t in tags[:3]] + tags[3:]
     assert (tmp_path / "sweep.png").read_bytes().startswith(b"\x89PNG")
-
-
-def test_the_direction_of_a_metric_follows_from_its_name() -> None:
-    costs = ["valLoss", "ValMSE", "loss_per_token", "seconds_per_step", "epoch_time", "val_mape"]
-    gains = ["val_acc", "mAP", "images_per_second", "bytes_per_second", "real_time_accuracy"]
-    assert [name for name in costs + gains if lower_is_better(name)] == costs
 
 
 def task_arguments(script: str, index: int) -> list[str]:

@@ -528,7 +528,8 @@ def test_a_sweep_is_one_array(here: Path) -> None:
     script = (here / "study" / "job.sbatch").read_text()
     assert "#SBATCH --array=0-5%4\n" in script
     assert "5) settings=(--lr=2 --seed=3) ;;" in script
-    assert "no run of" in hpc_dl("sweep", "report", "study").output
+    ranked = hpc_dl("sweep", "report", "study", "--metric", "loss", "--lowest")
+    assert "no run has recorded metrics yet" in ranked.output
 
 
 def test_tasks_that_slurm_has_forgotten_still_count(here: Path) -> None:
@@ -571,14 +572,11 @@ def test_a_sweep_is_reported_best_first(here: Path) -> None:
         run.mkdir()
         epochs = [{"epoch": 1, "seconds": 2.0, "test_accuracy": reached}]
         (run / "metrics.jsonl").write_text("".join(json.dumps(e) + "\n" for e in epochs))
-    done = hpc_dl("sweep", "report", "study")
-    assert done.exit_code == 0, done.output
-    lines = (here / "study" / "sweep.csv").read_text().splitlines()
-    assert [line.split(",")[0] for line in lines] == ["lr", "2", "3", "1"]
-    lowest = hpc_dl("sweep", "report", "study", "--lowest")
-    assert lowest.exit_code == 0
-    lines = (here / "study" / "sweep.csv").read_text().splitlines()
-    assert [line.split(",")[0] for line in lines] == ["lr", "1", "3", "2"]
+    for direction, order in (("--highest", ["2", "3", "1"]), ("--lowest", ["1", "3", "2"])):
+        done = hpc_dl("sweep", "report", "study", "--metric", "test_accuracy", direction)
+        assert done.exit_code == 0, done.output
+        with (here / "study" / "sweep.csv").open() as file:
+            assert [row["lr"] for row in csv.DictReader(file)] == order
 
 
 def test_a_sweep_is_compared_by_what_its_script_reports(here: Path) -> None:
@@ -588,16 +586,16 @@ def test_a_sweep_is_compared_by_what_its_script_reports(here: Path) -> None:
         for step, loss in enumerate(losses, 1):
             reporter.report({"loss": loss}, 10 * step, 20)
         reporter.close(complete=len(losses) == 2)
-    done = hpc_dl("sweep", "report", "study")
+    (here / "101").write_text("RUNNING\n")
+    done = hpc_dl("sweep", "report", "study", "--metric", "loss", "--lowest")
     assert done.exit_code == 0, done.output
-    rows = [[cell.strip() for cell in line.split("│")] for line in done.stdout.splitlines()]
-    assert [(row[0], row[1], row[-1]) for row in rows if row[0].isdigit()] == [
-        ("2", "0.25", "20"),
-        ("1", "0.5", "20"),
-        ("3", "0.75", "10, not finished"),
-    ]
     with (here / "study" / "sweep.csv").open() as file:
-        assert [row.get("loss") for row in csv.DictReader(file)] == ["0.25", "0.5", "0.75"]
+        rows = [(x["lr"], x["loss"], x["best_step"], x["state"]) for x in csv.DictReader(file)]
+    assert rows == [
+        ("1", "0.1", "10", "finished"),
+        ("2", "0.25", "20", "finished"),
+        ("3", "0.75", "10", "not finished"),
+    ]
 
 
 def test_options_of_the_script_stand_after_dashes(here: Path) -> None:

@@ -2,11 +2,12 @@
 
 from pathlib import Path
 
+import numpy as np
 import pytest
 
 from hpc_dl.observe import heartbeat
 from hpc_dl.observe.heartbeat import RunPosition, RunPositionWriter, read_run_position
-from hpc_dl.observe.plots import comparison
+from hpc_dl.observe.plots import Curve, comparison
 from hpc_dl.observe.write_queue import write_queue
 
 pytestmark = pytest.mark.system
@@ -71,7 +72,8 @@ def test_an_invalid_position_is_none(tmp_path: Path) -> None:
 
 
 def test_a_comparison_draws_runs_that_have_begun(tmp_path: Path) -> None:
-    epochs = [{"epoch": e, "seconds": 2.0 * e, "test_accuracy": 0.1 * e} for e in (1, 2, 3)]
-    runs = [(f"lr {n}", epochs[: n % 4]) for n in range(12)]
-    comparison(runs, tmp_path / "runs.png")
+    epochs = np.arange(1.0, 4)
+    curves = [Curve(epochs[:n], 2 * epochs[:n], 0.1 * epochs[:n]) for n in range(4)]
+    runs = [(f"lr {n}", {"test_accuracy": curves[n % 4]}) for n in range(12)]
+    comparison(runs, tmp_path / "runs.png", "epoch")
     assert (tmp_path / "runs.png").read_bytes().startswith(b"\x89PNG")

@@ -1,0 +1,1 @@
+"""Compare runs, for ``hpc-dl compare`` and ``hpc-dl sweep report``."""

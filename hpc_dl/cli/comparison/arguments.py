@@ -1,0 +1,104 @@
+"""Read the arguments with which a run was started."""
+
+import os
+import shlex
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from hpc_dl.cli.run_selection import submission_of
+from hpc_dl.core.experiment import SCRIPT, by_name
+from hpc_dl.core.redaction import redact, redact_words
+from hpc_dl.launch.slurm import record, user_command
+from hpc_dl.observe.provenance import read_starts
+
+#: The name under which the index of an array's task counts as an argument.
+TASK = "task"
+
+
+class Arguments(NamedTuple):
+    """The script, options and submitted variables of a run, by the names of their columns."""
+
+    values: Mapping[str, str]
+    """The values to compare. They may be secrets, and are never shown."""
+    shown: Mapping[str, str]
+    array: str = ""
+    """The array of which the run is a task, if any."""
+    index: str = ""
+
+    def with_index(self) -> "Arguments":
+        """Add the task's index, from which its script may have taken a seed or other settings."""
+        task = {TASK: self.index}
+        return self._replace(values={**self.values, **task}, shown={**self.shown, **task})
+
+
+def read_arguments(run: Path, read_submission: Callable[[Path], record.Record]) -> Arguments | None:
+    """Return the arguments of a run's last start, or None if this user cannot know them.
+
+    Args:
+        run: The run directory.
+        read_submission: Reads a submission like `record.read_summary`, which the tasks of an array
+            share.
+    """
+    folder = submission_of(run)
+    submitted = None if folder is None else read_submission(folder)
+    if submitted is not None and not submitted.command:  # another user's summary
+        return None
+    commands = [start.command for start in read_starts(run) if start.command]
+    command = [str(word) for word in commands[-1]] if commands else []
+    variables: Mapping[str, object] = {}
+    array = index = ""
+    if submitted is not None:
+        variables = submitted.settings.get("environment") or {}
+        if folder != run:
+            array, index = str(folder), run.name
+        elif submitted.jobs:
+            array, _, index = submitted.jobs[-1].partition("_")
+        if submitted.tasks or not command:
+            command = _submitted_command(submitted, index)
+        if submitted.tasks:
+            index = ""  # The grid identifies a task of a sweep.
+    if not command:
+        return None
+    if command[0] == "-m":
+        command = command[1:]
+    # Each run has its own directory, which does not make it another experiment.
+    words = [word.replace(os.path.abspath(run), "RUN") for word in command[1:]]
+    script = {SCRIPT: os.path.basename(command[0])}
+    values = script | _by_column(words)
+    shown = script | _by_column(redact_words(words))
+    for name, value in variables.items():
+        if not name.startswith("HPC_DL_"):
+            values[f"environment.{name}"] = str(value)
+            shown[f"environment.{name}"] = redact(name, str(value))
+    return Arguments(values, shown, array if index else "", index)
+
+
+def _submitted_command(submitted: record.Record, index: str) -> list[str]:
+    """Return the script and its arguments as they were submitted."""
+    if submitted.template == record.OWN_SCRIPT:
+        command = user_command.with_worker(submitted.command) or [user_command.WORKER]
+        return command[command.index(user_command.WORKER) + 1 :]
+    is_in_grid = index.isdecimal() and int(index) < len(submitted.tasks)
+    task = submitted.tasks[int(index)] if is_in_grid else {}
+    return [*submitted.command, *record.task_arguments(task)]
+
+
+def _by_column(words: Sequence[str]) -> dict[str, str]:
+    """Divide a script's arguments by name.
+
+    >>> _by_column(["--lr", "0.1", "--amp", "model.depth=4", "--run-dir=a", "--tag", "a b"])
+    {'lr': '0.1', 'amp': 'yes', 'model.depth': '4', 'tag': 'a b'}
+    """
+    columns = {}
+    for name, value in by_name(words).items():
+        if name != "--run-dir":
+            short = column_name(name)
+            text = " ".join(shlex.split(value)) if value else "yes"
+            columns[name if short in (*columns, SCRIPT) else short] = text
+    return columns
+
+
+def column_name(argument: str) -> str:
+    """Return the name of an option or of a key for Hydra, without its punctuation."""
+    return argument.lstrip("-").removesuffix("=")
