@@ -18,6 +18,7 @@ from hpc_dl.errors import UnsupportedError
 from hpc_dl.keras import backend
 from hpc_dl.keras.accumulation import ApplyStep
 from hpc_dl.keras.patches import reduce_evaluation_once
+from hpc_dl.keras.rank_weights import weigh
 
 #: Gradients with their variables.
 Pairs = list[tuple[Any, Any]]
@@ -197,11 +198,15 @@ class OptimizerHooks:
             return step(gradients)
         # As in Horovod, `iterations` counts backward passes, and so do learning rate schedules.
         iterations = self._optimizer.iterations
+        if self._reduces_sums:
+            gradients = weigh(gradients)
         self.wrapper.accumulate(gradients, variables, step, lambda: iterations.assign_add(1))
         return update_result(self._optimizer)
 
     @backend.without_autograph
     def _reduce(self, gradients: Sequence[Any], variables: Sequence[Any]) -> list[Any]:
+        if not self._reduces_sums:  # Otherwise each pass was weighted as it was added.
+            gradients = weigh(gradients)
         return self.wrapper.scale_local(self.wrapper.reduce(gradients, variables), variables)
 
     def _build(self, variables: Sequence[Any]) -> None:

@@ -70,6 +70,7 @@ from hpc_dl.keras.patches import (
     leave_reduction_to_optimizers,
     overlap_with_backward,
 )
+from hpc_dl.keras.rank_weights import needs_weights, weigh
 from hpc_dl.keras.synchronizer import KerasSynchronizer, variable_names
 from hpc_dl.strategies import StepResult, Strategy, Travels, make
 from hpc_dl.strategies.allreduce import AllReduce
@@ -430,7 +431,8 @@ class OptimizerWrapper:
         if is_new_caller:
             check_caller(self._optimizer)
             self._caller_is_known = True
-        optimizer, gradients = self._optimizer, list(grads)
+        optimizer = self._optimizer
+        gradients = without_autograph(weigh)(list(grads))
         if not gradients:
             return
         if trainable_variables is None:
@@ -441,7 +443,7 @@ class OptimizerWrapper:
         if self._options.sparse_as_dense:
             if not self._options.combines:  # One rank must take the same step as several.
                 gradients = [dense(g) if is_sparse(g) else g for g in gradients]
-        elif is_new_caller and self._options.combines:
+        elif is_new_caller and self._options.combines and self._sums_rows:
             shared = [x for x in zip(gradients, variables, strict=False) if x[1] not in self._local]
             warn_of_repeated_rows(optimizer, shared)
         if self._passes.number > 1 or self._sharded is not None:
@@ -450,6 +452,12 @@ class OptimizerWrapper:
             self._step(gradients, variables)
         else:
             self.accumulate(gradients, variables, lambda sums: self._step(sums, variables))
+
+    @property
+    def _sums_rows(self) -> bool:
+        """Whether an option needs sparse gradients as dense ones, which sums repeated rows."""
+        has_option = self.strategy_steps is not None or self._sharded is not None
+        return has_option or self._passes.number > 1
 
     def accumulate(
         self,
@@ -464,8 +472,8 @@ class OptimizerWrapper:
     def watching(self, variables: Sequence[Any]) -> AbstractContextManager[None]:
         """Return a context for a torch backward pass and its ``apply``, which overlaps the two."""
         is_reduced = self._reduces_each_pass and self._options.combines
-        # A script's wrapper may change the gradients.
-        is_wrapped = self._optimizer.apply != self.apply
+        # A script's wrapper may change the gradients, and so does the weight of an unequal share.
+        is_wrapped = self._optimizer.apply != self.apply or needs_weights()
         if not (is_reduced and self._optimizer.built) or is_wrapped or self._states_differ:
             return nullcontext()
         if self.strategy_steps is not None:

@@ -20,8 +20,9 @@ from hpc_dl.errors import UnsupportedError
 from hpc_dl.keras import backend
 from hpc_dl.world import is_initialized, rank
 
-#: Takes a layer, its inputs, the axes to reduce and a mask, and returns the mean and variance.
-Moments = Callable[[Any, Any, Sequence[int], Any], tuple[Any, Any]]
+#: Takes a layer, its inputs, the axes to reduce and a mask, and returns the mean, the variance and
+#: the number of values.
+Moments = Callable[[Any, Any, Sequence[int], Any], tuple[Any, Any, Any]]
 
 #: Keras calls one of these whenever a model starts to train, evaluate or predict.
 _MAKE_FUNCTIONS = [f"Model.make_{mode}_function" for mode in ("train", "test", "predict")]
@@ -326,7 +327,8 @@ def synchronize_batch_norm(
             return original(layer, inputs, mask)
         axes = list(layer._reduction_axes)
         if is_synchronized(layer):
-            return tuple(keras.ops.squeeze(x, axes) for x in over_ranks(layer, inputs, axes, mask))
+            found = over_ranks(layer, inputs, axes, mask)[:2]
+            return tuple(keras.ops.squeeze(x, axes) for x in found)
         if layer.synchronized and backend.NAME != "tensorflow" and mask is None:
             return keras.ops.moments(inputs, axes)  # Keras would refuse it.
         return original(layer, inputs, mask)
@@ -356,7 +358,11 @@ def accept_synchronized(package: Any) -> None:
 
 @patch(
     "tf_keras",
-    replaces=["layers.BatchNormalization.__base__._calculate_mean_and_var"],
+    replaces=[
+        "layers.BatchNormalization.__base__._calculate_mean_and_var",
+        "layers.BatchNormalization.__base__._fused_batch_norm",
+    ],
+    reads=["layers.BatchNormalization.__base__._assign_moving_average"],
     feature="synchronized batch normalization",
     required=True,
 )
@@ -371,10 +377,38 @@ def synchronize_keras2_batch_norm(
     def moments(layer: Any, inputs: Any, axes: Any, keep_dims: bool, mask: Any = None) -> Any:
         if not is_synchronized(layer):
             return original(layer, inputs, axes, keep_dims, mask=mask)
-        found = over_ranks(layer, inputs, axes, mask)
+        found = over_ranks(layer, inputs, axes, mask)[:2]
         return found if keep_dims else tuple(keras.ops.squeeze(x, list(axes)) for x in found)
 
+    fused = base._fused_batch_norm
+
+    @backend.without_autograph
+    def unfused(layer: Any, inputs: Any, mask: Any, training: Any) -> Any:
+        import tensorflow as tf
+
+        if not is_synchronized(layer):
+            return fused(layer, inputs, mask, training)
+
+        def normalize() -> Any:
+            x = tf.cast(inputs, layer._param_dtype)
+            axes = [axis for axis in range(x.shape.rank) if axis not in layer.axis]
+            # The fused kernel ignores masks, and keeps an unbiased moving variance.
+            mean, variance, count = over_ranks(layer, x, axes, None)
+            unbiased = variance * count / tf.maximum(count - 1, 1)
+            for moving, value in ((layer.moving_mean, mean), (layer.moving_variance, unbiased)):
+                layer._assign_moving_average(moving, tf.reshape(value, [-1]), layer.momentum, None)
+            beta, gamma = (
+                None if v is None else tf.reshape(v, tf.shape(mean))
+                for v in (layer.beta, layer.gamma)
+            )
+            outputs = tf.nn.batch_normalization(x, mean, variance, beta, gamma, layer.epsilon)
+            return tf.cast(outputs, inputs.dtype)
+
+        infer = functools.partial(fused, layer, inputs, mask, False)
+        return tf.__internal__.smart_cond.smart_cond(training, normalize, infer)
+
     base._calculate_mean_and_var = moments
+    base._fused_batch_norm = unfused
 
 
 _BATCH_NORMS = {"keras": synchronize_batch_norm, "tf_keras": synchronize_keras2_batch_norm}

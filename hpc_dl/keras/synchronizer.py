@@ -5,9 +5,11 @@ from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any, Protocol
 
+import keras
+
 from hpc_dl.comm import Op
 from hpc_dl.core.heap import keep_free_heap
-from hpc_dl.core.keras_api import optimized_variables
+from hpc_dl.core.keras_api import inner_optimizer, is_keras2, optimized_variables
 from hpc_dl.errors import OptionError
 from hpc_dl.keras.backend import NAME, adapter, device, outside_graph
 from hpc_dl.keras.onebit import SharedMomentum
@@ -127,8 +129,9 @@ class KerasSynchronizer:
                 saved = {}
         self._group = group
         self._saved = {}
+        keeps_repeats = self._shard is None and depends_on_repeats(self._optimizer)
         self._reduction = make_reduction(
-            group, self._options, self._label, self._find_rows, self._shard
+            group, self._options, self._label, self._find_rows, self._shard, keeps_repeats
         )
         self._guard = DeferredReplicaGuard(group, self._options.guard)
         if "cpu" in device().lower():
@@ -211,6 +214,7 @@ def make_reduction(
     label: str,
     find_rows: FindRows | None = None,
     shard: str | None = None,
+    keeps_repeats: bool = False,
 ) -> BackendReduction:
     """Create the gradient reduction of the current Keras backend."""
     if NAME == "torch":
@@ -219,7 +223,21 @@ def make_reduction(
         return KerasTorchReduction(group, options, label, find_rows, shard)
     from hpc_dl.tensorflow.gradients import TensorFlowReduction
 
-    return TensorFlowReduction(group, options, label, find_rows, shard)
+    return TensorFlowReduction(group, options, label, find_rows, shard, keeps_repeats)
+
+
+def depends_on_repeats(optimizer: Any) -> bool:
+    """Return whether an optimizer treats the repeated rows of a sparse gradient one by one.
+
+    Keras squares or clips each occurrence of a row, so that their sum would give another update.
+    """
+    inner = inner_optimizer(optimizer)
+    # Keras' own accumulation sums the rows.
+    if NAME != "tensorflow" or getattr(inner, "gradient_accumulation_steps", None):
+        return False
+    clips = any(getattr(inner, name, None) for name in ("clipnorm", "clipvalue", "global_clipnorm"))
+    # Keras 2 sums them after clipping, and SGD is linear in the gradient.
+    return clips or not (is_keras2(inner) or isinstance(inner, keras.optimizers.SGD))
 
 
 def _float32_bytes(shape: Any) -> int:

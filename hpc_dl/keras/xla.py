@@ -10,6 +10,9 @@ XLA cannot compile a collective, so a step with ``jit_compile`` runs in three pa
 Postponing an update changes nothing if the rest of the step does not depend on it, which the traced
 graphs show. Otherwise the step runs without XLA, as it does if it has a collective of its own or
 another operation that XLA lacks.
+
+Under ``hvd.fit``, the divisor of a masked loss is reduced in part 2 as well, and weights the ranks'
+gradients. That is possible if the loss has no other term that depends on the rows.
 """
 
 import contextlib
@@ -34,6 +37,7 @@ from hpc_dl.keras.accumulation import ApplyStep
 from hpc_dl.keras.keras2 import update_result
 from hpc_dl.keras.optimizer import OptimizerWrapper, distributions_of
 from hpc_dl.keras.patches import compile_steps_with
+from hpc_dl.keras.rank_weights import LOSS_SCOPE, current_step, postponing_divisor
 from hpc_dl.sync.parameters import unwrap_variable
 from hpc_dl.tensorflow.host import without_autograph
 from hpc_dl.tensorflow.xla import find_unsupported_node, noting_collectives
@@ -71,25 +75,30 @@ class Accesses:
         return self.writes & (other.reads | other.writes) | other.writes & self.reads
 
 
+def traceable(model: Any, step: Step) -> Step:
+    """Return a step that is traced into the caller's graph, with Keras' use of AutoGraph."""
+    from tensorflow.python.autograph.impl.api import convert
+
+    # Calls in a nested tf.function could not be postponed, and its trace would be reused.
+    if isinstance(step, tf.types.experimental.GenericFunction):
+        step = convert(recursive=True)(step.python_function)
+    elif is_keras2(model):  # Keras 3 does not apply AutoGraph.
+        step = convert(recursive=True)(step)
+    return step
+
+
 class CompiledStep:
     """A step of a model that is compiled with XLA, except for the reduction of its gradients.
 
     Args:
         name: ``"train_step"``, ``"test_step"`` or ``"predict_step"``.
+        step: That method of the model.
     """
 
-    def __init__(self, model: Any, name: str):
-        from tensorflow.python.autograph.impl.api import convert
-
+    def __init__(self, model: Any, name: str, step: Step):
         self._model = model
         self._name = name
-        step = getattr(model, name)
-        # Calls in a nested tf.function could not be postponed.
-        if isinstance(step, tf.types.experimental.GenericFunction):
-            step = convert(recursive=True)(step.python_function)
-        elif is_keras2(model):  # Keras 3 does not apply AutoGraph.
-            step = convert(recursive=True)(step)
-        self._step: Step = step
+        self._step = traceable(model, step)
         self._updates: dict[tuple[int, ...], Any] = {}
         self._has_xla = True
 
@@ -105,13 +114,15 @@ class CompiledStep:
         were_built = [is_optimizer_built(wrapper._optimizer) for wrapper in wrappers]
         calls: list[Postponed] = []
 
-        def compute_gradients() -> tuple[Any, list[list[Any]]]:
+        def compute_gradients() -> tuple[Any, list[list[Any]], Any]:
             calls.clear()  # A function that creates variables is traced twice.
             with contextlib.ExitStack() as stack:
                 for wrapper in wrappers:
                     stack.enter_context(_postponing(wrapper, calls))
+                weighted = stack.enter_context(postponing_divisor())
                 results = self._step(data)
-            return results, [call.gradients for call in calls]
+            divisor = None if weighted is None else weighted.divisor
+            return results, [call.gradients for call in calls], divisor
 
         with noting_collectives() as scopes:
             first = _concrete(compute_gradients, jit_compile=True)
@@ -120,13 +131,17 @@ class CompiledStep:
         self._check_kernels(first)
         if not self._has_xla:
             return None
-        if not calls:
+        has_divisor = first.structured_outputs[2] is not None
+        if not calls and not has_divisor:
             return lambda: first()[0]
         updates: list[Accesses] = []
 
         def take_step() -> Any:
             graph = tf.compat.v1.get_default_graph()
-            results, gradients = first()
+            if has_divisor:
+                results, gradients = _weigh_by_divisor(self._model, first)
+            else:
+                results, gradients, _ = first()
             updates.clear()
             for call, values in zip(calls, gradients, strict=True):
                 start = len(graph.get_operations())
@@ -179,14 +194,18 @@ class CompiledStep:
             self._give_up(f"XLA cannot compile its {node.op} operation {node.name!r}")
 
     def _describe_collective(self, scope: str) -> str:
-        names = {layer.name for layer in self._model._flatten_layers(include_self=False)}
-        layers = [name for name in scope.split("/") if name in names]
+        named = {layer.name: layer for layer in self._model._flatten_layers(include_self=False)}
+        layers = [named[name] for name in scope.split("/") if name in named]
         if any(wrapper.gathers_during_forward for wrapper in distributions_of(self._model)):
             return "with gather_during_forward(), the layers wait for the other ranks"
         if _NESTED in scope:
             return "it calls the optimizer in a tf.cond, a loop or another tf.function"
+        if LOSS_SCOPE in scope:
+            return "its loss needs the rows, or the number of unmasked values, of all ranks"
+        if layers and hasattr(layers[-1], "moving_mean"):
+            return f"the layer {layers[-1].name!r} normalizes with the statistics of all ranks"
         if layers:
-            return f"the layer {layers[-1]!r} communicates with the other ranks"
+            return f"the layer {layers[-1].name!r} communicates with the other ranks"
         return (
             "it calls a collective, such as allreduce or that of a DistributedGradientTape. Leave "
             "the gradients to a DistributedOptimizer that is an attribute of the model"
@@ -207,6 +226,26 @@ def _warn_once(step: str, model: str, cause: str) -> None:
         model,
         cause,
     )
+
+
+def _weigh_by_divisor(model: Any, step: Callable[[], Any]) -> tuple[Any, list[list[Any]]]:
+    """Run a step whose loss has this rank's divisor, and weight the rank by that divisor.
+
+    Returns:
+        The step's logs, and its gradients, to which the optimizer applies the new weight.
+    """
+    weighted = current_step()
+    assert weighted is not None
+    tracker = model.compiled_loss._total_loss_mean if is_keras2(model) else model._loss_tracker
+    before = tf.identity(tf.convert_to_tensor(tracker.total))
+    logs, gradients, divisor = step()
+    weight = weighted.relative(divisor)
+    added = tf.convert_to_tensor(tracker.total) - before
+    factor = tf.cast(weight, added.dtype) * weighted.inverse_like(added)
+    tracker.total.assign(before + added * factor)
+    weighted.weight.assign(weight)
+    weighted.is_even = False
+    return {**logs, tracker.name: tracker.result()}, gradients
 
 
 def _concrete(function: Callable[[], Any], jit_compile: bool) -> Any:
@@ -311,7 +350,11 @@ def _compiled_step(model: Any, name: str) -> Step | None:
     has_strategy = any(wrapper.strategy_steps is not None for wrapper in distributions_of(model))
     if global_process_set.is_single() and not has_strategy:
         return None
-    return CompiledStep(model, name)
+    step = getattr(model, name)
+    if hasattr(step, "around"):  # The wrapper of hvd.fit.
+        wrapped: Step = step.around(CompiledStep(model, name, step.step))
+        return wrapped
+    return CompiledStep(model, name, step)
 
 
 def install() -> None:

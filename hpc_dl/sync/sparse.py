@@ -9,9 +9,16 @@ from hpc_dl.sync.traffic import Traffic
 
 
 def reduce_rows(
-    comm: Communicator, rows: SparseRows, form: RowFormat, op: Op = Op.AVERAGE
+    comm: Communicator,
+    rows: SparseRows,
+    form: RowFormat,
+    op: Op = Op.AVERAGE,
+    keeps_repeats: bool = False,
 ) -> tuple[SparseRows, Traffic]:
     """Sum or average sparse rows across ranks, which may pass different rows. Collective.
+
+    Args:
+        keeps_repeats: Concatenate the rows, instead of summing those with the same index.
 
     Returns:
         The combined rows, bit-identical on all ranks, and this rank's traffic.
@@ -19,7 +26,8 @@ def reduce_rows(
     payload = form.encode(rows)
     parts = [form.decode(part) for part in comm.allgather(payload)]
     numbers, values = zip(*parts, strict=True)
-    total = sum_rows(np.concatenate(numbers), np.concatenate(values))
+    combine = SparseRows if keeps_repeats else sum_rows
+    total = combine(np.concatenate(numbers), np.concatenate(values))
     combined = total.values / comm.size if op is Op.AVERAGE else total.values
     others = comm.size - 1
     traffic = Traffic(

@@ -17,7 +17,7 @@ import tensorflow as tf
 from hpc_dl.comm import Op
 from hpc_dl.comm.protocol import Array
 from hpc_dl.compress import Policy
-from hpc_dl.compress.rows import row_format, sum_rows
+from hpc_dl.compress.rows import SparseRows, row_format, sum_rows
 from hpc_dl.core.arrays import Parameter
 from hpc_dl.health.instrumentation import observed
 from hpc_dl.sync import Traffic
@@ -55,6 +55,7 @@ class TensorFlowReduction:
         label: The name of the optimizer or tape in error messages.
         find_rows: With a sharded optimizer, returns the rows of a variable that each rank owns.
         shard: The ``shard`` argument of ``DistributedOptimizer``.
+        keeps_repeats: Leave the repeated rows of sparse gradients unsummed.
     """
 
     def __init__(
@@ -64,8 +65,10 @@ class TensorFlowReduction:
         label: str,
         find_rows: FindRows | None = None,
         shard: str | None = None,
+        keeps_repeats: bool = False,
     ):
         check_own_gpu()
+        self._keeps_repeats = keeps_repeats
         self.group = group
         self._options = options
         self._in_graph = graph_cast(options.compression)
@@ -121,7 +124,13 @@ class TensorFlowReduction:
             op = self._options.op
             policy = self._policy_of_rows
             slices = allreduce_rows(
-                sparse, op, policy, self.reducers, self._count_rows, process_set
+                sparse,
+                op,
+                policy,
+                self.reducers,
+                self._count_rows,
+                process_set,
+                self._keeps_repeats,
             )
             results.update(zip([g.name for g in sparse], slices, strict=True))
         if self._options.guard:
@@ -456,6 +465,7 @@ def allreduce_rows(
     reducers: ReducerCache,
     count: Callable[[Traffic], None],
     process_set: ProcessSet = global_process_set,
+    keeps_repeats: bool = False,
 ) -> list[Any]:
     """All-reduce ``tf.IndexedSlices`` by gathering their rows.
 
@@ -464,9 +474,7 @@ def allreduce_rows(
         policy: Returns the current compression policy for rows; see ``row_format``.
         reducers: Provides the process group, and the name of the optimizer or tape.
         count: Receives the traffic of each gradient.
-
-    Returns:
-        ``tf.IndexedSlices`` without duplicate rows.
+        keeps_repeats: Return all rows, instead of summing those with the same index.
 
     Raises:
         UnsupportedError: The op is not supported.
@@ -479,7 +487,8 @@ def allreduce_rows(
         parts = zip(arrays[::3], arrays[1::3], arrays[2::3], strict=True)
         for gradient, (values, numbers, shape) in zip(gradients, parts, strict=True):
             form = row_format(policy_now, gradient.name, shape.tolist(), values.dtype)
-            given = sum_rows(numbers, values.reshape(len(numbers), form.width))
+            combine = SparseRows if keeps_repeats else sum_rows
+            given = combine(numbers, values.reshape(len(numbers), form.width))
             call = CallSignature(
                 "sparse_allreduce",
                 f"{reducers.label}.{gradient.name}",
@@ -487,7 +496,8 @@ def allreduce_rows(
                 form.describe(),
                 op.value,
             )
-            rows, traffic = group.run(call, partial(reduce_rows, group.comm, given, form, op))
+            reduce = partial(reduce_rows, group.comm, given, form, op, keeps_repeats)
+            rows, traffic = group.run(call, reduce)
             count(traffic)
             results += [
                 rows.values.reshape(-1, *values.shape[1:]),
