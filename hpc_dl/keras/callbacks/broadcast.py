@@ -166,11 +166,13 @@ def build_model(model: Any, data: Any) -> None:
     import tensorflow as tf
     from keras.src.backend import compute_output_spec
 
+    from hpc_dl.keras.fitting.marks import unmark
+
     def symbolic(spec: Any) -> Any:
         known = hasattr(spec, "shape") and hasattr(spec, "dtype")
         return keras.KerasTensor(spec.shape, spec.dtype.name) if known else None
 
-    x, _, _ = keras.utils.unpack_x_y_sample_weight(data.element_spec)
+    x, _, _ = keras.utils.unpack_x_y_sample_weight(unmark(data.element_spec))
 
     def trace(training: bool) -> None:
         if is_keras2(model):
