@@ -13,7 +13,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from hpc_dl.core.launcher_env import EXPECTED_SIZE, FLUX, RankPlacement
+from hpc_dl.core.launcher_env import AS_HOROVOD, EXPECTED_SIZE, FLUX, RankPlacement
 from hpc_dl.core.task_map import TaskMap, allocated_slots, find_task_map
 from hpc_dl.errors import OptionError
 
@@ -55,6 +55,9 @@ _JOB_VARIABLES = (
 )
 #: If this is set, JAX reads the rank and the size from Open MPI's variables.
 _JAX_MARK = "OMPI_MCA_orte_hnp_uri"
+#: With a common seed, all ranks iterate over a set of strings in one order, and so make the
+#: collectives of such a loop in one order. Python reads it when it starts, so launchers set it.
+HASH_SEED = "PYTHONHASHSEED"
 VISIBLE_DEVICES = ("CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES")
 
 
@@ -101,6 +104,8 @@ def framework_variables(place: RankPlacement, environ: Mapping[str, str]) -> dic
         **_network_variables(addresses.get(first_host, first_host), port, environ),
         **_jax_variables(place, position, environ),
     }
+    if environ.get(AS_HOROVOD) == "1" and "OMPI_COMM_WORLD_SIZE" not in environ:
+        found["OMPI_COMM_WORLD_SIZE"] = str(place.size)  # DeepXDE uses Horovod only if it is set.
     # torch and JAX use the first two ports.
     order = _order_ranks(place, nodes, environ)
     workers = [f"{addresses.get(name, name)}:{port + 2 + i}" for name, i in order]

@@ -9,7 +9,7 @@ from hpc_dl.keras import backend
 from hpc_dl.keras.backend import Tensor, TensorLike
 from hpc_dl.sync.options import HorovodCompressor
 from hpc_dl.sync.parameters import ParameterSpec, check_parameters, warn_of_constants
-from hpc_dl.world import ProcessSet, global_process_set
+from hpc_dl.world import ProcessSet, collectives, global_process_set
 from hpc_dl.world.collectives import broadcast_start, pack, unpack
 
 
@@ -59,6 +59,14 @@ def broadcast(value: TensorLike, root_rank: int, name: str | None = None) -> Ten
 def reducescatter(value: TensorLike, name: str | None = None, op: Op = Op.AVERAGE) -> Tensor:
     """Reduce a value over all ranks, and return this rank's shard along dimension 0."""
     return backend.adapter.reducescatter(backend.as_operand(value), name=name, op=op)
+
+
+def barrier(process_set: ProcessSet = global_process_set) -> None:
+    """Wait until all ranks of the process set have called this function.
+
+    Call it after rank 0 has saved a file that the other ranks are going to load.
+    """
+    collectives.barrier(process_set)
 
 
 def join() -> int:

@@ -1,6 +1,5 @@
 """Broadcast a Keras model: its variables, their names, and layer state outside variables."""
 
-import logging
 import pickle
 import re
 from collections.abc import Callable, Sequence
@@ -33,13 +32,11 @@ from hpc_dl.core.keras_api import (
 from hpc_dl.errors import MismatchError, UnsupportedError
 from hpc_dl.keras.backend import to_numpy
 from hpc_dl.keras.collectives import broadcast_variables
-from hpc_dl.world import allgather_object, broadcast_object, global_process_set, rank
+from hpc_dl.world import allgather_object, broadcast_object, global_process_set
 
-log = logging.getLogger("hpc_dl")
 _ADAPTED = (
-    "The ranks have adapted {names} to different data, so the layers have different sizes: adapt "
-    "to the same data on all ranks, or create the layer with "
-    "vocabulary=hvd.broadcast_object(vocabulary)"
+    "The ranks have adapted {names} to different data: adapt to all the data on every rank, or "
+    "create the layer with vocabulary=hvd.broadcast_object(vocabulary)"
 )
 
 
@@ -225,18 +222,15 @@ def _broadcast_layers(
             )
         unknown.append(len(set(vocabulary_of(own)) - set(vocabulary_of(state))))
         states[number] = name, state
-    write_layers(model, states)
-    if not differing:
-        return
-    for number, counts in zip(differing, zip(*allgather_object(unknown), strict=True), strict=True):
-        if rank() == 0 and any(counts):
-            log.warning(
-                "layer %r takes the vocabulary of rank %d, which lacks %d of the entries that "
-                "another rank has; adapt it to the same data on all ranks",
-                layers[number][0],
-                root_rank,
-                max(counts),
+    by_rank = allgather_object(unknown) if differing else []
+    for number, counts in zip(differing, zip(*by_rank, strict=True), strict=True):
+        if any(counts):
+            name = repr(layers[number][0])
+            raise MismatchError(
+                f"the vocabulary of layer {name} on rank {root_rank} lacks {max(counts)} of the "
+                f"entries that another rank has. {_ADAPTED.format(names=name)}"
             )
+    write_layers(model, states)
 
 
 def _with_numpy_arrays(state: LayerState) -> LayerState:

@@ -1,8 +1,9 @@
 """Select each rank's GPU for TensorFlow, and warn when tensors must go through the host."""
 
 import ctypes
-import logging
 import os
+from collections.abc import Iterable
+from typing import Any
 
 import tensorflow as tf
 
@@ -10,11 +11,10 @@ from hpc_dl.comm.base import warn_once
 from hpc_dl.comm.cuda_builds import warn_of_clashing_libraries, warn_of_unseen_gpus
 from hpc_dl.core.launcher_env import COMM
 from hpc_dl.errors import LaunchError
+from hpc_dl.sync.parameters import unwrap_variable
 from hpc_dl.world import Group, current
 from hpc_dl.world.calls import allgather_text
 from hpc_dl.world.state import CommunicatorLike
-
-log = logging.getLogger("hpc_dl")
 
 #: Key in ``Group.cache`` of the ranks that share this rank's GPU without having asked to.
 _SHARING = "ranks on this GPU"
@@ -87,13 +87,6 @@ def select_gpu(local_rank: int, local_size: int) -> int:
             for gpu in gpus:
                 tf.config.experimental.set_memory_growth(gpu, True)
     except RuntimeError:  # The runtime is initialized.
-        if selects and local_rank == 0:
-            log.warning(
-                "TensorFlow was initialized before hvd.init(), so all %d ranks of this node use "
-                "GPU 0 unless the script places its model with tf.device(hvd.device()). Call "
-                "hvd.init() before creating any tensor, dataset or model",
-                local_size,
-            )
         if selects:
             return local_rank % len(gpus)
     return 0
@@ -131,6 +124,24 @@ def check_own_gpu() -> None:
             "than it has GPUs, and call hvd.init() before creating tensors. To share a GPU on "
             "purpose, use hvd.init('mpi'); to train on CPUs, set CUDA_VISIBLE_DEVICES=''"
         )
+
+
+def check_placement(variables: Iterable[Any]) -> None:
+    """Reject variables on the GPU of another rank, which a late ``init`` could not hide.
+
+    Raises:
+        LaunchError: The script has left its model on TensorFlow's default GPU.
+    """
+    own = own_gpu()
+    for variable in variables if own else ():
+        placed = tf.DeviceSpec.from_string(getattr(unwrap_variable(variable), "device", ""))
+        if (placed.device_type, placed.device_index) == ("GPU", 0):
+            raise LaunchError(
+                f"the model of rank {current().comm.rank} is on GPU 0, which belongs to another "
+                "rank, because TensorFlow was initialized before hvd.init(). Call hvd.init() "
+                "before creating any tensor, dataset or model, or create and train the model "
+                "under tf.device(hvd.device())"
+            )
 
 
 def warn_of_host_copies(group: Group, what: str, why: str) -> None:

@@ -65,7 +65,8 @@ def select_part(tensors: Mapping[tuple[str, ...], StoredTensor], part: str) -> W
         chosen = {(k.removeprefix(prefix),): x for k, x in paths.items() if k.startswith(prefix)}
     if not chosen:
         raise OptionError.unknown("part", part, {place[0] for place in tensors})
-    if all(place[1:] and place[0] in ("variables", "optimizer", "fit") for place in chosen):
+    of_keras = ("variables", "optimizer", "optimizers", "fit")
+    if all(place[1:] and place[0] in of_keras for place in chosen):
         chosen = {place[1:]: x for place, x in chosen.items() if place[0] == "variables"}
     return {"/".join(map(uncompiled_name, place)): x for place, x in chosen.items()}
 

@@ -25,7 +25,6 @@ from hpc_dl.checkpoint.parts.base import (
 )
 from hpc_dl.checkpoint.parts.generators import (
     KerasSeedGenerator,
-    SavableGenerator,
     TensorFlowGenerator,
     state_for_rank,
 )
@@ -433,7 +432,7 @@ class ModelPart(LibraryPart):
 
     def _own_optimizers(self) -> dict[str, ModelOptimizer]:
         """Return the other optimizers that a custom ``train_step`` may use."""
-        optimizers = model_optimizers(self.thing) | _submodel_optimizers(self.thing)
+        optimizers = _other_optimizers(self.thing)
         return {
             name: ModelOptimizer(f"{self.name}/{name}", optimizer, self.thing)
             for name, optimizer in optimizers.items()
@@ -480,7 +479,7 @@ def model_variables(model: Any) -> list[Any]:
     return without_layer_state(model, model.variables) if _has_variables(model) else []
 
 
-def seed_generators(model: Any) -> list[SavableGenerator]:
+def seed_generators(model: Any) -> Sequence[KerasSeedGenerator | TensorFlowGenerator]:
     """Return the generators of a model's layers, such as ``Dropout``."""
     if keras_api.is_keras2(model):
         sources = (getattr(x, "_random_generator", None) for x in model._flatten_layers())
@@ -540,7 +539,7 @@ def model_optimizers(model: Any) -> dict[str, Any]:
 def saved_optimizers(model: Any) -> dict[str, Any]:
     """Return the optimizers that are saved with a model, by name."""
     compiled = getattr(model, "optimizer", None)
-    others = model_optimizers(model) | _submodel_optimizers(model)
+    others = _other_optimizers(model)
     return others if compiled is None else {"optimizer": compiled, **others}
 
 
@@ -562,29 +561,47 @@ def learning_rates(things: Mapping[str, Any]) -> dict[str, Any]:
     return {name: rate for name, rate in rates.items() if rate is not None}
 
 
-def _submodel_optimizers(model: Any) -> dict[str, Any]:
-    """Return the distributed optimizers of the models inside a model with its own ``train_step``.
+def _other_optimizers(model: Any) -> dict[str, Any]:
+    """Return the optimizers that are saved with a model, besides the compiled one.
 
-    A plain optimizer is left out: it usually comes with a pretrained model, perhaps on one rank.
+    An inner model's plain optimizer is left out: it usually comes with a pretrained model, perhaps
+    on one rank.
     """
-    model_class = keras_api.keras_of(model).Model
-    if getattr(type(model), "train_step", model_class.train_step) is model_class.train_step:
+    distributed = {
+        name: optimizer
+        for name, optimizer in submodel_optimizers(model).items()
+        if isinstance(optimizer, PerRank)
+        or isinstance(keras_api.inner_optimizer(optimizer), PerRank)
+    }
+    return model_optimizers(model) | distributed
+
+
+def has_custom_step(model: Any) -> bool:
+    """Return whether a model has a ``train_step`` of its own, which may call any optimizer."""
+    usual = keras_api.keras_of(model).Model.train_step
+    return "train_step" in vars(model) or getattr(type(model), "train_step", usual) is not usual
+
+
+def submodel_optimizers(model: Any) -> dict[str, Any]:
+    """Return the optimizers of the models inside a model with its own ``train_step``, by name."""
+    if not has_custom_step(model):
         return {}
-    seen = {id(keras_api.inner_optimizer(x)) for x in _all_optimizers(model)}
+    model_class = keras_api.keras_of(model).Model
+    seen = {id(keras_api.inner_optimizer(x)) for x in all_optimizers(model)}
     found: dict[str, Any] = {}
     # The keys follow the model's structure: a restart may skip the stage that compiles a submodel.
     layers = model._flatten_layers(include_self=False)
     for number, submodel in enumerate(x for x in layers if isinstance(x, model_class)):
-        for index, optimizer in enumerate(_all_optimizers(submodel)):
+        for index, optimizer in enumerate(all_optimizers(submodel)):
             inner = keras_api.inner_optimizer(optimizer)
-            is_distributed = isinstance(optimizer, PerRank) or isinstance(inner, PerRank)
-            if is_distributed and id(inner) not in seen:
+            if id(inner) not in seen:
                 seen.add(id(inner))
                 found[f"submodels.{number}.{index}"] = optimizer
     return found
 
 
-def _all_optimizers(model: Any) -> list[Any]:
+def all_optimizers(model: Any) -> list[Any]:
+    """Return the optimizers in the attributes of a model, or of another optimizer."""
     compiled = getattr(model, "optimizer", None)
     return [x for x in (compiled, *model_optimizers(model).values()) if x is not None]
 

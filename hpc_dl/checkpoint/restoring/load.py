@@ -42,7 +42,8 @@ def load(
     saves its unsaved steps.
 
     The callbacks for Keras and Lightning save their model as ``model``. A Keras model receives only
-    its weights, and keeps the optimizer with which it was compiled.
+    its weights, and keeps the optimizer with which it was compiled. By default, these are the
+    weights that its ``fit`` has ended with, such as the best ones of early stopping.
 
     >>> load("runs/first", name="best", model=model, ema=ema)  # doctest: +SKIP
 
@@ -85,7 +86,7 @@ def load(
 def _load(run: Path, wanted: int | str | None, tracked: TrackedObjects, ranks: Ranks) -> int:
     def find(_: object) -> str:
         try:
-            _, entry = find_checkpoint(run, wanted, log.warning)
+            _, entry = find_checkpoint(run, wanted, log.warning, for_weights=True)
         except OptionError as error:
             raise CheckpointError(str(error)) from None
         return str(entry.folder.absolute())

@@ -6,6 +6,9 @@ from pathlib import Path
 from hpc_dl.checkpoint.store import MANIFEST, NAMED, Contents, Entry, Store
 from hpc_dl.errors import CheckpointError, OptionError
 
+#: The name of the checkpoint with the weights that Keras' ``fit`` swaps in after its last step.
+END_OF_FIT = "end-of-fit"
+
 
 def checkpoint_directory(path: Path) -> Path:
     """Return the checkpoint directory that ``path`` is, contains or is inside.
@@ -53,8 +56,15 @@ def list_checkpoints(path: Path) -> tuple[Store, Contents]:
     return store, found
 
 
+def step_of_name(root: Path, name: str) -> int | None:
+    """Return the step of a named checkpoint, or None if a checkpoint directory has none."""
+    store = Store(root)
+    found = store.named(name).contents().complete if name in store.names() else []
+    return found[0].step if found else None
+
+
 def find_checkpoint(
-    path: Path, wanted: int | str | None, warn: Callable[[str], None]
+    path: Path, wanted: int | str | None, warn: Callable[[str], None], for_weights: bool = False
 ) -> tuple[Store, Entry]:
     """Return the newest checkpoint that matches, preferring one with finite parameters.
 
@@ -62,6 +72,7 @@ def find_checkpoint(
         path: A run directory, a checkpoint directory or a checkpoint.
         wanted: A step, a name, or None for the checkpoint that a job would resume from.
         warn: Is told if the newest one that matches has diverged.
+        for_weights: By default, prefer the weights with which Keras' ``fit`` has ended.
 
     Raises:
         OptionError: None matches. The message lists the steps and names that exist.
@@ -71,6 +82,9 @@ def find_checkpoint(
     is_single = (path / MANIFEST).exists()
     if wanted is None:
         matching = [entry for entry in found.complete if entry.name is None or is_single]
+        if for_weights and matching:
+            result = END_OF_FIT, matching[0].step
+            matching = [x for x in found.complete if (x.name, x.step) == result] + matching
     else:
         matching = [entry for entry in found.complete if wanted in (entry.step, entry.name)]
     if matching:

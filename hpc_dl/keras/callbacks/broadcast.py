@@ -6,6 +6,7 @@ from typing import Any
 
 import keras
 
+from hpc_dl.checkpoint.parts.on_keras import has_custom_step
 from hpc_dl.core.keras_api import (
     build_optimizer,
     is_keras2,
@@ -14,7 +15,7 @@ from hpc_dl.core.keras_api import (
     steps_per_execution,
     variable_path,
 )
-from hpc_dl.errors import OptionError, UnsupportedError
+from hpc_dl.errors import OptionError, ReplicaDivergenceError, UnsupportedError
 from hpc_dl.keras import backend
 from hpc_dl.keras.backend import to_numpy
 from hpc_dl.keras.callbacks.coordination import ModelCallback
@@ -30,8 +31,7 @@ class BroadcastGlobalVariablesCallback(ModelCallback):
     """Broadcast the model and its optimizer from one rank before the first batch.
 
     This includes state that layers keep outside variables, such as vocabularies. Seeds are not
-    broadcast, so ranks can draw different dropout masks and augmentations. On JAX they do so
-    with a common seed.
+    broadcast, because each rank draws its own dropout masks and augmentations.
 
     A model without an ``Input`` is built from the shapes of the data. If only a batch can build it,
     it is broadcast after the first batch, as in Horovod.
@@ -55,6 +55,7 @@ class BroadcastGlobalVariablesCallback(ModelCallback):
         super().__init__()
         self.root_rank = root_rank
         self.broadcast_done = False
+        self._checks_step = False
         self._last_optimizer: weakref.ref[Any] | None = None
         """The optimizer of the last ``fit``; another model, or ``compile``, has another one."""
         self._local = LocalVariables(global_process_set, scale=False)
@@ -83,6 +84,8 @@ class BroadcastGlobalVariablesCallback(ModelCallback):
     def on_train_begin(self, logs: dict[str, Any] | None = None) -> None:
         """Broadcast now if the model is built on all ranks, and otherwise once data arrives."""
         self.broadcast_done = self.broadcast_done or global_process_set.is_single()
+        is_reduced = bool(distributions_of(self.model)) or has_custom_step(self.model)
+        self._checks_step = not (is_reduced or self.broadcast_done)
         if self.broadcast_done:
             return
         if backend.NAME == "jax":  # A stateless step creates no further variables.
@@ -94,10 +97,19 @@ class BroadcastGlobalVariablesCallback(ModelCallback):
             call_before_first_batch(self.model, self._build_and_broadcast)
 
     def on_train_batch_end(self, batch: int, logs: dict[str, Any] | None = None) -> None:
-        """Broadcast after the first batch if that was impossible before."""
+        """Broadcast after the first batch if that was impossible before.
+
+        Raises:
+            ReplicaDivergenceError: The optimizer is not distributed, and the first step has given
+                the ranks different weights. Raised on every rank.
+        """
         if not self.broadcast_done:
             self._broadcast()
             self.broadcast_done = True
+        elif self._checks_step:
+            # The weights are the proof, because the gradients may be reduced in many other ways.
+            self._checks_step = False
+            self._compare_unreduced("the first step")
 
     def on_epoch_end(self, epoch: int, logs: dict[str, Any] | None = None) -> None:
         """Synchronize the weights of a strategy, or compare them if there is no reduction.
@@ -107,8 +119,10 @@ class BroadcastGlobalVariablesCallback(ModelCallback):
         """
         if is_distributed(self.model.optimizer):
             self.model.optimizer.finish()
-        if size() == 1 or is_distributed(self.model.optimizer):
-            return
+        elif size() > 1:
+            self._compare_unreduced(f"epoch {epoch + 1}")
+
+    def _compare_unreduced(self, when: str) -> None:
         # `FitCoordinator` checks the variables of distributed optimizers in attributes, some of
         # which may differ.
         others = {id(v) for d in distributions_of(self.model) for v in d.trained}
@@ -116,8 +130,17 @@ class BroadcastGlobalVariablesCallback(ModelCallback):
         shared = [v for v in variables if v not in self._local and id(v) not in others]
         named = [(variable_path(v), to_numpy(v)) for v in shared]
         group = global_process_set.group()
-        with group.operation("fit", "replica guard"):
-            check_replicas(group.comm, named, f"epoch {epoch + 1}")
+        try:
+            with group.operation("fit", "replica guard"):
+                check_replicas(group.comm, named, when)
+        except ReplicaDivergenceError as error:
+            raise ReplicaDivergenceError(
+                f"after {when} the replicas differ, because model {self.model.name!r} has weights "
+                "that no distributed optimizer trains. Wrap each optimizer in "
+                "hvd.DistributedOptimizer, load a saved model with hvd.load_model, or call "
+                "hvd.fit(model, ...). If the weights are meant to differ, pass them as "
+                "local_variables"
+            ) from error
 
     def _build_and_broadcast(self, data: Any) -> None:
         """Build the model if necessary, and broadcast it if that succeeds on all ranks.
@@ -145,7 +168,9 @@ class BroadcastGlobalVariablesCallback(ModelCallback):
         optimizer = self.model.optimizer
         if optimizer is not None and not is_optimizer_built(optimizer):
             build_optimizer(optimizer, self.model.trainable_variables)
-        self.broadcast_done = broadcast_model(self.model, self.root_rank, self._local.__contains__)
+        others = [x.optimizer for x in distributions_of(self.model)]
+        stays = self._local.__contains__
+        self.broadcast_done = broadcast_model(self.model, self.root_rank, stays, others)
 
 
 def is_built(model: Any) -> bool:

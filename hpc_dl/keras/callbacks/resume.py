@@ -12,7 +12,8 @@ A resumed ``fit`` goes through these stages:
 
 The last checkpoint of a ``fit`` precedes its end, where Keras swaps in moving averages and
 ``EarlyStopping`` the best weights. A completed ``fit`` thus repeats only that end, and one with
-more ``epochs`` continues as if it had had them from the start.
+more ``epochs`` continues as if it had had them from the start. If the end changes the weights, they
+are saved under a name of their own, which ``export`` and ``load`` prefer.
 """
 
 import json
@@ -39,10 +40,18 @@ from hpc_dl.checkpoint.parts.on_keras import (
     saved_optimizers,
     sync_variables,
 )
+from hpc_dl.checkpoint.ranks.coordination import all_maxima
 from hpc_dl.checkpoint.rehearsal import current_rehearsal
+from hpc_dl.checkpoint.storage.lookup import END_OF_FIT, step_of_name
 from hpc_dl.comm import Op
 from hpc_dl.core.experiment import FIT, Start, describe_refusal
-from hpc_dl.core.keras_api import inner_optimizer, is_keras2, keras_of, optimizer_variables
+from hpc_dl.core.keras_api import (
+    inner_optimizer,
+    is_keras2,
+    keras_of,
+    learning_rate_variable,
+    optimizer_variables,
+)
 from hpc_dl.core.omissions import warn_of_omission
 from hpc_dl.core.stopping.children import protect_children
 from hpc_dl.errors import CheckpointError, OptionError
@@ -51,6 +60,7 @@ from hpc_dl.keras.callbacks import identity
 from hpc_dl.keras.callbacks.broadcast import BroadcastGlobalVariablesCallback, is_built
 from hpc_dl.keras.callbacks.csv_logs import append_to_logs, cut_logs, log_lengths
 from hpc_dl.keras.callbacks.divergence import BatchLosses, result_without_training, skip_next_batch
+from hpc_dl.keras.callbacks.freezing import FrozenLayers
 from hpc_dl.keras.callbacks.metrics import model_metrics
 from hpc_dl.keras.callbacks.replay import DataPosition
 from hpc_dl.keras.callbacks.state import CallbackStates, States
@@ -128,6 +138,8 @@ class ResumableFit:
         self._arrays = identity.array_digest(arguments if samples is None else samples.arguments)
         self._settings: identity.Settings = {}
         self._initial_weights = ""
+        self._last_weights: str | None = None
+        """The digest of the weights in the last checkpoint, once no step follows it."""
         if (abandoned := _abandoned.pop(self._key, None)) is not None and not abandoned.stopping:
             # A background save keeps the directory locked. New elastic ranks cannot join this wait.
             if abandoned.elastic is None:
@@ -167,9 +179,25 @@ class ResumableFit:
                     raise
                 finally:
                     self._detach()
+            self._save_result()
         self._record(is_finished=True)
         completed_fits[self._key] = self._position.number + 1, self._position.step
         return history
+
+    def _save_result(self) -> None:
+        """Save the weights that ``fit`` has ended with, if its last checkpoint has other ones."""
+        if self._last_weights is None:
+            return
+        step = self._position.step
+        is_changed = self._last_weights != identity.weight_digest(self._model)
+        # The weights of a sharded model have no digest.
+        is_due = is_changed or is_model_parallel()
+        is_saved = _is_first_rank() and step_of_name(self._folder, END_OF_FIT) == step
+        agreed = all_maxima(self._checkpoint._session.group, "result", [is_due, is_saved])
+        is_due, is_saved = map(bool, agreed)
+        # An earlier start has saved it, unless this one has trained to the same step again.
+        if (is_due and not is_saved) or (is_saved and self._has_trained):
+            self._checkpoint.save(step, name=END_OF_FIT)
 
     def _record(self, is_finished: bool) -> None:
         if self._position.number and _is_first_rank():
@@ -216,7 +244,7 @@ class ResumableFit:
     def state(self) -> dict[str, Any]:
         """Return the position, the state of the callbacks, and what identifies the fit."""
         finish_calls(self._callbacks)
-        self._warn_of_unsaved_optimizers()
+        self._check_optimizers()
         position = {name: x for name, x in vars(self._position).items() if name != "logs"}
         return {
             "position": list(position.items()),
@@ -226,7 +254,7 @@ class ResumableFit:
             "epochs": self._callbacks.params["epochs"],
             "size": _size(),
             "backend": NAME,
-            "frozen": _frozen_layers(self._model),
+            "trainable": self._frozen.state(),
             "is_shuffled_by_rank": is_shuffled_by_rank(self._source),
             "log_lengths": log_lengths(self._callbacks.callbacks, self._model),
         }
@@ -294,6 +322,7 @@ class ResumableFit:
 
     def _on_train_batch_begin(self, callbacks: Hook, batch: int, logs: Logs = None) -> None:
         if self._skipped is None:
+            self._frozen.before_step()
             callbacks(batch, logs)
             if self._checkpoint.skips(self._position.step + 1):
                 skip_next_batch(self._model, self._losses.skip())
@@ -315,6 +344,8 @@ class ResumableFit:
             may_have_state = self._arrays is None and not self._data.is_stream
             has_more_epochs = position.epoch + 1 < self._callbacks.params["epochs"]
             rehearsal.replays_all = may_have_state and has_more_epochs
+        if not self._has_trained:
+            self._check_optimizers()
         position.step += done - position.batch
         position.batch, position.logs = done, logs or {}
         self._has_trained, self._is_step_due, self._is_saved = True, True, False
@@ -358,16 +389,16 @@ class ResumableFit:
                 checkpoint.holds_saves = False
         checkpoint.save(self._position.step)
         self._is_saved = True
+        self._last_weights = identity.weight_digest(self._model)
 
-    def _warn_of_unsaved_optimizers(self) -> None:
+    def _check_optimizers(self) -> None:
+        """Refuse an optimizer with a state that a restart could not find before its first call."""
         for wrapper, steps in _unsaved_optimizers(self._model).items():
             if steps > self._unsaved_steps.get(wrapper, 0):  # Otherwise it is of an earlier stage.
-                warn_of_omission(
-                    "untracked",
-                    f"the {type(wrapper.optimizer).__name__} that train_step calls is not saved, "
-                    "so a resumed fit() continues without its state. Keep it in an attribute of "
-                    "the model, such as `model.second_optimizer = optimizer`",
-                    _rank(),
+                raise OptionError(
+                    f"the {type(wrapper.optimizer).__name__} that train_step calls is not part of "
+                    "the model, so CheckpointCallback cannot restore its state. Keep it in an "
+                    "attribute of the model, such as `model.second_optimizer = optimizer`"
                 )
 
     def _metric_variables(self) -> list[Any]:
@@ -392,6 +423,7 @@ class ResumableFit:
             self._is_tracking, self._settings = True, identity.read_settings(model)
             self._initial_weights = identity.weight_digest(model)
             _use_savable_generators(model)
+            self._frozen = FrozenLayers(model)
             self._checkpoint.track(model=model)
         if self._initial_states is not None:
             self._states.load(self._initial_states, is_saved=False)
@@ -421,11 +453,14 @@ class ResumableFit:
             logger.append = False
         self._saved["callbacks"] = self._states.keep_setup(self._saved, self._setup)
         self._states.load(self._saved["callbacks"])
+        self._frozen.load(self._saved)
         self._data.load(own.get("data") if self._data.is_exact else None)
         stops = position.is_stopped or position.epoch >= self._callbacks.params["epochs"]
         self._data.reads_first_epoch = not (stops or position.batch) and len(position.lengths) == 1
         self._data.replay_epochs(position.first_epoch, position.lengths, position.is_stopped)
         model.stop_training = position.is_stopped
+        if stops:
+            self._last_weights = identity.weight_digest(model)
         if stops or not position.batch:
             self._end_replay(is_training=not stops)
 
@@ -460,11 +495,6 @@ class ResumableFit:
                 f"{saved.first_epoch}; pass that, because CheckpointCallback finds the epoch "
                 f"itself. If that was another fit(), {_OWN_DIRECTORY}"
             )
-        if saved.first_step != now.first_step:
-            _warn(
-                f"an earlier fit() has taken more or fewer steps than when {self._folder} was "
-                "saved; if this fit() builds on it, delete that directory and start again"
-            )
         self._has_same_steps = saved.steps == steps
         self._has_same_start = saved.first_step == now.first_step
         if saved.steps != steps:
@@ -495,16 +525,7 @@ class ResumableFit:
         sync_variables(self._model)
         self._states.load(self._saved["callbacks"])
         self._load_metrics(self._saved["metrics"])
-        # Between epochs, a callback may be about to change the flags anyway.
-        frozen = _frozen_layers(self._model)
-        if self._saved.get("frozen", frozen) != frozen and not self._changed_setting():
-            warn_of_omission(
-                "untracked",
-                "other layers were frozen when the checkpoint was saved, and layer.trainable is "
-                "not restored. A callback that changes it must do so in every on_epoch_begin: "
-                "test `epoch >= 5`, not `epoch == 5`",
-                _rank(),
-            )
+        self._frozen.load(self._saved)  # `on_epoch_begin` has run once more.
         self._end_replay(is_training=True)
 
     def _load_metrics(self, values: list[Any]) -> None:
@@ -587,6 +608,12 @@ class ResumableFit:
                 f"{_OWN_DIRECTORY}."
             )
             raise CheckpointError(describe_refusal(self._folder, [FIT], details))
+        if not (self._has_same_start or is_same_start or decision.accepts(FIT)):
+            details = (
+                "An earlier fit() has taken more or fewer steps since then, and this fit() begins "
+                f"with other weights. If it builds on the earlier one, delete {self._folder}."
+            )
+            raise CheckpointError(describe_refusal(self._folder, [FIT], details))
         if not (is_certain or is_excused):
             raise CheckpointError(
                 f"{self._folder} holds the result of a fit() on other data. If the script skips "
@@ -667,16 +694,8 @@ def _assign(values: Values) -> None:
         variable.assign(value)
 
 
-def _frozen_layers(model: Any) -> str:
-    """Return the indices of the layers that are not trainable, as one entry of a checkpoint."""
-    # In Keras 2, metrics are layers too, and the first step creates some.
-    metric = keras_of(model).metrics.Metric
-    layers = (layer for layer in model._flatten_layers() if not isinstance(layer, metric))
-    return json.dumps([number for number, layer in enumerate(layers) if not layer.trainable])
-
-
 def _unsaved_optimizers(model: Any) -> dict[OptimizerWrapper, int]:
-    """Return the steps of the distributed optimizers that train a model but are not part of it."""
+    """Return the steps of the stateful optimizers that train a model but are not part of it."""
     if NAME == "jax" or not is_initialized():  # A stateless step cannot call such an optimizer.
         return {}
     saved = {id(inner_optimizer(x)) for x in saved_optimizers(model).values()}
@@ -685,8 +704,15 @@ def _unsaved_optimizers(model: Any) -> dict[OptimizerWrapper, int]:
         x: int(to_numpy(x.optimizer.iterations))
         for x in current().optimizers
         if isinstance(x, OptimizerWrapper) and id(inner_optimizer(x.optimizer)) not in saved
-        if not variables.isdisjoint(map(id, x.trained))
+        if not variables.isdisjoint(map(id, x.trained)) and _has_state(x.optimizer)
     }
+
+
+def _has_state(optimizer: Any) -> bool:
+    """Return whether an optimizer's update depends on earlier steps, unlike that of plain SGD."""
+    has_slots = any(len(variable.shape) for variable in optimizer_variables(optimizer))
+    is_scaled = inner_optimizer(optimizer) is not optimizer
+    return has_slots or is_scaled or learning_rate_variable(optimizer) is None
 
 
 def _use_savable_generators(model: Any) -> None:

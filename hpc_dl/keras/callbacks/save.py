@@ -18,6 +18,7 @@ from hpc_dl.keras.backend import NAME, to_numpy
 from hpc_dl.keras.callbacks.coordination import add_coordinator, prepare_model
 from hpc_dl.keras.callbacks.csv_logs import append_to_logs, cut_logs, log_lengths
 from hpc_dl.keras.callbacks.divergence import BatchLosses, skip_next_batch
+from hpc_dl.keras.callbacks.freezing import FrozenLayers
 from hpc_dl.keras.callbacks.metrics import MetricStates
 from hpc_dl.keras.callbacks.patches import calling_callback_list, take_data_source
 from hpc_dl.keras.callbacks.resume import ResumableFit, finish_calls, skip_broadcasts
@@ -77,9 +78,11 @@ class CheckpointCallback(PreserveRandomState):
     >>> saves = hvd.callbacks.CheckpointCallback("checkpoints")  # doctest: +SKIP
     >>> model.fit(data, epochs=10, callbacks=[*others, saves])  # doctest: +SKIP
 
-    Training continues with the next batch, and with the state of the model, the optimizer, the
-    metrics and the other callbacks. On a stop signal, or shortly before the job's time limit,
-    ``fit`` saves and exits with code 75. Each further ``fit`` of a script with the same directory
+    Training continues with the next batch, and with the state of the model, its frozen layers, its
+    optimizers, the metrics and the other callbacks. On a stop signal, or shortly before the job's
+    time limit, ``fit`` saves and exits with code 75.
+
+    Each further ``fit`` of a script with the same directory
     gets a subdirectory, ``fit-2`` and so on. A completed one only restores its result, or
     raises ``CheckpointError`` if its settings or data have changed. A script that skips finished
     folds, trials or stages therefore needs a directory for each.
@@ -246,6 +249,7 @@ class _StepReporter(Callback):
         if self._saved.get("has_ended"):  # The callbacks reset what they reset for any new fit.
             self._states.load(self._saved["callbacks"])
         self._states.before_setup()
+        self._frozen = FrozenLayers(model)
 
     def state(self) -> dict[str, Any]:
         """Return the position and the state of the callbacks."""
@@ -255,6 +259,7 @@ class _StepReporter(Callback):
             "callbacks": self._states.read(),
             "setup": self._states.setup(),
             "log_lengths": log_lengths(self._others, self._model),
+            "trainable": self._frozen.state(),
         }
 
     def rank_state(self) -> None:
@@ -264,6 +269,7 @@ class _StepReporter(Callback):
         checkpoint, saved, progress = self._checkpoint, self._saved, fit_progress(self.model)
         if saved and not saved.get("has_ended"):
             self._states.load_with_setup(saved, warns=progress.is_restored)
+            self._frozen.load(saved)
         else:
             self._states.note_setup()
         if saved.get("weights") is not None:
@@ -314,6 +320,7 @@ class _StepReporter(Callback):
         self._losses = BatchLosses()
 
     def on_train_batch_begin(self, batch: int, logs: dict[str, Any] | None = None) -> None:
+        self._frozen.before_step()
         if self._checkpoint.skips(self._before + batch + 1):
             skip_next_batch(self.model, self._losses.skip())
 

@@ -6,22 +6,33 @@ JAX needs none of this: there, each rank draws its rows of one global mask.
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import keras
 
 from hpc_dl.checkpoint.parts import generators
-from hpc_dl.checkpoint.parts.generators import fingerprint_of_state, state_for_rank
+from hpc_dl.checkpoint.parts.base import is_model_parallel
+from hpc_dl.checkpoint.parts.generators import (
+    fingerprint_of_state,
+    global_keras_generator,
+    state_for_rank,
+)
 from hpc_dl.checkpoint.parts.on_keras import fit_progress, seed_generators
-from hpc_dl.core.keras_api import is_keras2
+from hpc_dl.core.keras_api import is_keras2, is_layer
 from hpc_dl.keras.backend import NAME
-from hpc_dl.keras.callbacks.broadcast import is_built
 from hpc_dl.keras.keras2 import Callback
-from hpc_dl.world import broadcast_object, rank, size
+from hpc_dl.keras.optimizer import distributions_of
+from hpc_dl.world import broadcast_object, is_initialized, rank, size
 
 #: Scripts shuffle and split their data with these, which must stay the same on all ranks.
 _DATA_GENERATORS = ("python", "numpy")
 #: The states of global generators that have no seed, and so differ between ranks anyway.
 _UNSEEDED = (fingerprint_of_state([]), fingerprint_of_state({"seed": None}))
+#: TensorFlow's global seed, which also enters the seed of every later ``Dataset.shuffle``.
+_GLOBAL_SEED = "tensorflow.seeds"
+#: For each model in ``fit``, the earlier states of the global generators. They outlast the
+#: callback, because a rollback begins the training again.
+_before_fit: WeakKeyDictionary[Any, dict[str, Any]] = WeakKeyDictionary()
 
 
 @contextmanager
@@ -57,26 +68,87 @@ def _framework_states() -> dict[str, Any]:
 
 
 class SeparateLayerSeeds(Callback):
-    """Reseeds the generators of layers such as ``Dropout``, as soon as the model is built."""
+    """Reseeds the generators of layers such as ``Dropout``. It needs no communication."""
 
     async_safe = True
 
     def __init__(self) -> None:
         super().__init__()
-        self._is_due = False
+        self._reseeded: set[int] | None = None
+        """The generators that are done, until the first batch has created the remaining ones."""
 
     def on_train_begin(self, logs: dict[str, Any] | None = None) -> None:
-        """Reseed a built model, unless a checkpoint has restored the seeds of each rank."""
-        self._is_due = NAME != "jax" and rank() > 0 and not fit_progress(self.model).is_restored
-        if self._is_due and is_built(self.model):
-            self._reseed()
+        """Reseed the layers, unless they continue from a fit that has saved each rank's seeds."""
+        self._reseeded = None
+        if NAME != "jax" and rank() > 0 and fit_progress(self.model).state is None:
+            self._reseeded = self._reseed(set())
 
     def on_train_batch_end(self, batch: int, logs: dict[str, Any] | None = None) -> None:
-        """Reseed a model that its first batch has built."""
-        if self._is_due:
-            self._reseed()
+        """Reseed the layers that the first batch has built."""
+        reseeded, self._reseeded = self._reseeded, None
+        if reseeded is not None:
+            self._reseed(reseeded)
 
-    def _reseed(self) -> None:
-        self._is_due = False
-        for generator in seed_generators(self.model):
-            generator.write(state_for_rank([generator.read()], rank(), generator))
+    def _reseed(self, done: set[int]) -> set[int]:
+        found = {id(x.generator): x for x in seed_generators(self.model)}
+        for key, generator in found.items():
+            if key not in done:
+                generator.write(state_for_rank([generator.read()], rank(), generator))
+        return set(found)
+
+
+class SeparateSeeds(SeparateLayerSeeds):
+    """Also reseeds the frameworks' global generators, for the duration of ``model.fit``.
+
+    The ranks need not meet, since they may be asynchronous, or have joined. A generator that was
+    the same on all ranks before is the same again afterwards.
+
+    Args:
+        lasts: Leave the generators separate after ``fit``. A script that restores a checkpoint
+            itself does not know their earlier states, and its resume must be exact too.
+    """
+
+    def __init__(self, lasts: bool):
+        super().__init__()
+        self._lasts = lasts
+        self._reseeded_states: dict[str, Any] = {}
+
+    def on_train_begin(self, logs: dict[str, Any] | None = None) -> None:
+        """Give this rank streams of its own."""
+        super().on_train_begin(logs)
+        if self._lasts and fit_progress(self.model).state is not None:
+            return
+        if not is_keras2(self.model) and global_keras_generator() is None:
+            keras.random.uniform(())  # Keras creates its global generator on first use.
+        states = _framework_states()
+        seeded = {name: x for name, x in states.items() if fingerprint_of_state(x) not in _UNSEEDED}
+        if not self._lasts:
+            seeded = _before_fit.setdefault(self.model, seeded)
+        if rank():
+            generators().load_rank_states([seeded], rank(), 1)
+        self._reseeded_states = _framework_states()
+
+    def on_train_end(self, logs: dict[str, Any] | None = None) -> None:
+        """Give each generator a state that depends only on the one that it had before ``fit``."""
+        states = _framework_states()
+        for name, before in _before_fit.pop(self.model, {}).items():
+            start = self._reseeded_states.get(name)
+            has_drawn = fingerprint_of_state(states.get(name)) != fingerprint_of_state(start)
+            if has_drawn and name != _GLOBAL_SEED:
+                # The stream that a further rank would get, so that no number is drawn again.
+                generators().load_rank_states([{name: before}], size(), 1)
+            elif rank() or has_drawn:
+                generators().load_rank_states([{name: before}], 0, 1)
+
+
+def add_seed_callback(callbacks: list[Any], model: Any) -> None:
+    """Append `SeparateSeeds` to the callbacks of a model that several ranks train together."""
+    if NAME == "jax" or not is_initialized() or size() == 1 or not is_layer(model):
+        return
+    # The ranks of a sharded model must drop the same units, and hvd.fit has its own callback.
+    if is_model_parallel() or any(isinstance(x, SeparateLayerSeeds) for x in callbacks):
+        return
+    if distributions_of(model) or any(getattr(x, "of_all_ranks", False) for x in callbacks):
+        has_checkpointer = any(getattr(x, "resumes_fit", None) is False for x in callbacks)
+        callbacks.append(SeparateSeeds(lasts=has_checkpointer))
+        callbacks[-1].set_model(model)

@@ -5,6 +5,7 @@ import re
 import sys
 from collections.abc import Mapping, Sequence
 
+from hpc_dl.core.framework_variables import HASH_SEED
 from hpc_dl.launch.driver.allocation import require_allocation
 
 WORKER = "hpc_dl.launch.worker"
@@ -75,6 +76,7 @@ def _skip_options(command: Sequence[str], position: int) -> int:
 def set_defaults(command: Sequence[str], environ: dict[str, str]) -> None:
     """Set the defaults that ``submit`` gives its launcher. The command's options override them."""
     environ.setdefault("PYTHONUNBUFFERED", "1")
+    environ.setdefault(HASH_SEED, "0")
     # After `sbatch --export=NONE`, the ranks would not get the supervisor's variables.
     environ["SLURM_EXPORT_ENV"] = "ALL"
     # Ranks would wait forever for one that has died. A site's WaitTime would do the opposite, and

@@ -42,6 +42,7 @@ run_step() {  # run a command unless the job is stopping; a signal interrupts on
 
 export OMP_NUM_THREADS=1
 export PYTHONUNBUFFERED=1
+export PYTHONHASHSEED=${PYTHONHASHSEED:-0}  # all ranks iterate over a set in the same order
 export SLURM_EXPORT_ENV=ALL  # make srun pass on all variables, even after sbatch --export=NONE
 export PATH='/home/me/my project/.venv/bin':$PATH
 [[ -x ${PATH%%:*}/python3 ]] || { echo "end the Python that submitted the job is missing from ${PATH%%:*}; name an environment with hpc-dl resume --set activate=DIRECTORY" >"$HPC_DL_OUTCOME"; exit 1; }

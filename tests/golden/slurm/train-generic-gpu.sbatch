@@ -44,6 +44,7 @@ run_step() {  # run a command unless the job is stopping; a signal interrupts on
 
 export OMP_NUM_THREADS=8
 export PYTHONUNBUFFERED=1
+export PYTHONHASHSEED=${PYTHONHASHSEED:-0}  # all ranks iterate over a set in the same order
 export SLURM_EXPORT_ENV=ALL  # make srun pass on all variables, even after sbatch --export=NONE
 export NCCL_DEBUG="${NCCL_DEBUG:-WARN}"
 export PATH='/home/me/my project/.venv/bin':$PATH

@@ -47,6 +47,7 @@ module purge
 module load GCC OpenMPI CUDA NCCL || { echo "end cannot load the modules" >"$HPC_DL_OUTCOME"; exit 1; }
 export OMP_NUM_THREADS=12
 export PYTHONUNBUFFERED=1
+export PYTHONHASHSEED=${PYTHONHASHSEED:-0}  # all ranks iterate over a set in the same order
 export SLURM_EXPORT_ENV=ALL  # make srun pass on all variables, even after sbatch --export=NONE
 export GLOO_SOCKET_IFNAME=${GLOO_SOCKET_IFNAME:-ib0} NCCL_SOCKET_IFNAME=${NCCL_SOCKET_IFNAME:-ib0}
 # Rank 0 runs on this node; use its address on that interface for the rendezvous.

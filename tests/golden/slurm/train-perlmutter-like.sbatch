@@ -47,6 +47,7 @@ run_step() {  # run a command unless the job is stopping; a signal interrupts on
 module load PrgEnv-gnu cudatoolkit nccl || { echo "end cannot load the modules" >"$HPC_DL_OUTCOME"; exit 1; }
 export OMP_NUM_THREADS=32
 export PYTHONUNBUFFERED=1
+export PYTHONHASHSEED=${PYTHONHASHSEED:-0}  # all ranks iterate over a set in the same order
 export SLURM_EXPORT_ENV=ALL  # make srun pass on all variables, even after sbatch --export=NONE
 export GLOO_SOCKET_IFNAME=${GLOO_SOCKET_IFNAME:-hsn0} NCCL_SOCKET_IFNAME=${NCCL_SOCKET_IFNAME:-hsn0}
 # Rank 0 runs on this node; use its address on that interface for the rendezvous.

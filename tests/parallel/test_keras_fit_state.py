@@ -1,0 +1,377 @@
+"""Keras' ``fit`` on several ranks has the optimizers, stops, seeds and results of one process."""
+
+import contextlib
+import importlib
+
+import keras
+import numpy as np
+import pytest
+from click.testing import CliRunner
+from keras_fitting import package_or_skip
+from keras_training import BACKEND, equal_on_all_ranks, furthest
+from safetensors.numpy import load_file
+
+import hpc_dl.keras as hvd
+from hpc_dl.checkpoint import Checkpointer, CheckpointError, load
+from hpc_dl.checkpoint.store import Store
+from hpc_dl.cli.checkpoint import command as checkpoint_command
+from hpc_dl.errors import OptionError, ReplicaDivergenceError, UnsupportedError
+from hpc_dl.keras.backend import to_numpy
+from hpc_dl.keras.callbacks import files
+from hpc_dl.keras.callbacks.resume import completed_fits
+
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.ranks(2, backend="torch"),
+    pytest.mark.ranks(2, backend=("tensorflow", "jax"), suite="slow"),
+    pytest.mark.ranks(3, backend="torch", suite="slow"),
+    pytest.mark.ranks(2, backend="torch", device="mock", suite="slow"),
+    pytest.mark.timeout(600),
+    # Keras' own variables on torch, with NumPy 2.
+    pytest.mark.filterwarnings("ignore:__array__ implementation:DeprecationWarning"),
+]
+without_jax = pytest.mark.skipif(BACKEND == "jax", reason="JAX does not have this option")
+PACKAGES = ["keras", "tf_keras"] if BACKEND == "tensorflow" else ["keras"]
+QUIET = {"verbose": 0, "shuffle": False}
+X = np.random.default_rng(0).normal(size=(18, 3)).astype("float32")
+Y = X.sum(axis=1, keepdims=True)
+
+
+@pytest.fixture(autouse=True)
+def _world():
+    hvd.init()
+    keras.backend.clear_session(free_memory=False)
+    completed_fits.clear()
+
+
+@pytest.fixture
+def folder(tmp_path):
+    return hvd.broadcast_object(tmp_path)
+
+
+def own(x):
+    return x[hvd.rank() :: hvd.size()]
+
+
+def network(package=keras, optimizer=None, dropout=()):
+    package.utils.set_random_seed(0)
+    layers = package.layers
+    model = package.Sequential([package.Input((3,)), layers.Dense(8), *dropout, layers.Dense(1)])
+    model.compile(optimizer or package.optimizers.SGD(0.05, 0.5), "mse", jit_compile=False)
+    return model
+
+
+def distributed(package=keras, **options):
+    return network(package, hvd.DistributedOptimizer(package.optimizers.SGD(0.05, 0.5)), **options)
+
+
+def before_batch(package, number, act):
+    """Return a callback that calls a function before a batch, counted over this start's epochs."""
+    numbers = iter(range(1000))
+    return package.callbacks.LambdaCallback(
+        on_batch_begin=lambda *_: act() if next(numbers) == number else None
+    )
+
+
+def crash():
+    raise InterruptedError
+
+
+def saving(folder):
+    """Return the callback of a new process."""
+    completed_fits.clear()
+    return hvd.callbacks.CheckpointCallback(folder, every_steps=1, async_save=False)
+
+
+# --- optimizers -----------------------------------------------------------------------------
+
+
+def wrapper_of(package, inner, find_optimizer):
+    """Return a model whose own step trains another model."""
+
+    class Outer(package.Model):
+        def train_step(self, data):
+            variables = self.inner.trainable_weights
+            if BACKEND == "torch":
+                self.zero_grad()
+                loss = keras.ops.mean((self.inner(data[0]) - data[1]) ** 2)
+                loss.backward()
+                gradients = [variable.value.grad for variable in variables]
+            else:
+                import tensorflow as tf
+
+                with tf.GradientTape() as tape:
+                    loss = tf.reduce_mean((self.inner(data[0]) - data[1]) ** 2)
+                gradients = tape.gradient(loss, variables)
+            with hvd.backend.without_gradients():
+                find_optimizer().apply_gradients(zip(gradients, variables, strict=True))
+            return {"loss": loss}
+
+        def call(self, x):
+            return self.inner(x)
+
+    model = Outer()
+    model.inner = inner
+    model(X)
+    model.compile(jit_compile=False)
+    return model
+
+
+@without_jax
+@pytest.mark.parametrize("package", PACKAGES)
+def test_the_optimizer_of_an_inner_model_is_distributed_and_resumed(package, folder, device):
+    package = package_or_skip(package)
+
+    def train(fit, *callbacks):
+        inner = network(package)
+        model = wrapper_of(package, inner, lambda: inner.optimizer)
+        fit(model, X, Y, 6, epochs=2, callbacks=list(callbacks), **QUIET)
+        return inner.get_weights()
+
+    found = train(hvd.fit)
+    assert furthest(found, train(package.Model.fit)) < 1e-5
+    with pytest.raises(InterruptedError):
+        train(hvd.fit, saving(folder), before_batch(package, 4, crash))
+    assert furthest(train(hvd.fit, saving(folder)), found) == 0
+
+
+@without_jax
+@pytest.mark.parametrize("package", PACKAGES)
+def test_an_optimizer_outside_the_model_is_distributed(package, folder, device):
+    package = package_or_skip(package)
+
+    def train(fit, momentum, *callbacks):
+        optimizer = package.optimizers.SGD(0.05, momentum)
+        if package is not keras and not momentum:  # The new SGD has slots in any case.
+            optimizer = package.optimizers.legacy.SGD(0.05)
+        model = wrapper_of(package, network(package), lambda: optimizer)
+        fit(model, X, Y, 6, callbacks=list(callbacks), **QUIET)
+        return model.get_weights()
+
+    assert furthest(train(hvd.fit, 0.5), train(package.Model.fit, 0.5)) < 1e-5
+    with pytest.raises(OptionError, match="attribute of the model"):
+        train(hvd.fit, 0.5, saving(folder / "momentum"))
+    # Without a state, it has nothing to lose.
+    assert furthest(train(hvd.fit, 0.0, saving(folder / "plain")), train(hvd.fit, 0.0)) == 0
+
+
+@without_jax
+def test_an_optimizer_inside_a_distributed_one_is_not_distributed_again():
+    optimizer = keras.optimizers.LossScaleOptimizer(keras.optimizers.SGD(0.05), initial_scale=1.0)
+    hvd.fit(wrapper_of(keras, network(), lambda: optimizer), X, Y, 6, **QUIET)
+    assert hasattr(optimizer, "distribution")
+    assert not hasattr(optimizer.inner_optimizer, "distribution")
+
+
+def test_a_plain_optimizer_is_refused_once_the_weights_differ():
+    broadcast = hvd.callbacks.BroadcastGlobalVariablesCallback
+    network().fit(X, Y, 6, callbacks=[broadcast(0)], **QUIET)
+    model = network()
+    with pytest.raises(ReplicaDivergenceError, match=r"first step.*hvd\.DistributedOptimizer"):
+        model.fit(own(X), own(Y), 1, callbacks=[broadcast(0)], **QUIET)
+
+
+@without_jax
+def test_residuals_that_cannot_follow_the_loss_scale_are_refused():
+    def wrap(**options):
+        scaled = keras.optimizers.LossScaleOptimizer(keras.optimizers.SGD())
+        hvd.DistributedOptimizer(scaled, **options)
+
+    wrap(compression="topk:ratio=0.3")
+    wrap(compression="topk:ratio=0.3", strategy="local_sgd")
+    wrap(compression="fp16", strategy="allreduce:weighted=true")
+    with pytest.raises(UnsupportedError, match="mixed_bfloat16"):
+        wrap(compression="topk:ratio=0.3", strategy="allreduce:weighted=true")
+
+
+# --- callbacks ------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("package", PACKAGES)
+@pytest.mark.parametrize("on_all_ranks", [True, False])
+def test_stop_training_acts_at_its_step(package, on_all_ranks):
+    package = package_or_skip(package)
+    model = network(package)
+
+    def stop():
+        model.stop_training = on_all_ranks or hvd.rank() == 1
+
+    x, y = np.tile(X, (10, 1)), np.tile(Y, (10, 1))
+    callbacks = [before_batch(package, 22, stop)]
+    hvd.fit(model, x, y, 6, epochs=2, callbacks=callbacks, **QUIET)
+    assert int(to_numpy(model.optimizer.iterations)) == 23
+
+
+def test_early_stopping_acts_on_the_metrics_of_all_ranks():
+    def train(model, share, *callbacks):
+        stopping = keras.callbacks.EarlyStopping(patience=1, restore_best_weights=True)
+        # Training harms the rows of the last rank, and helps those of the others more.
+        targets = np.where(np.arange(len(X)) % hvd.size() == hvd.size() - 1, -0.2, 1.5)[:, None] * Y
+        options = {"validation_data": (share(X), share(targets)), "epochs": 6, **QUIET}
+        return model.fit(share(X), share(Y), 18, callbacks=[stopping, *callbacks], **options)
+
+    expected = train(network(), lambda x: x)
+    found = train(distributed(), own, hvd.callbacks.BroadcastGlobalVariablesCallback(0))
+    assert found.history["val_loss"] == pytest.approx(expected.history["val_loss"], rel=1e-4)
+    assert furthest(found.model.get_weights(), expected.model.get_weights()) < 1e-5
+
+
+def test_several_writers_of_one_file_are_refused(folder, tmp_path, monkeypatch):
+    def train(path):
+        model = distributed()
+        callbacks = [hvd.callbacks.MetricAverageCallback(), keras.callbacks.CSVLogger(path)]
+        try:
+            model.fit(own(X), own(Y), callbacks=callbacks, **QUIET)
+        finally:
+            if callbacks[1].csv_file is not None:
+                callbacks[1].csv_file.close()
+
+    train(folder / f"{hvd.rank()}.csv")
+    with pytest.raises(OptionError, match=r"CSVLogger writes .*log\.csv on ranks 0 and 1.*hvd.fit"):
+        train(folder / "log.csv")
+    hvd.barrier()
+    assert not list(folder.glob(".hpc_dl*"))
+    # The same path on the disks of different nodes.
+    (disk := tmp_path / f"disk{hvd.rank()}").mkdir()
+    monkeypatch.setattr(files, "_existing_directory", lambda path: disk)
+    train(folder / "log.csv")
+
+
+def test_a_remote_monitor_runs_on_the_first_rank():
+    assert files.runs_on_first_rank(keras.callbacks.RemoteMonitor(), keras)
+    assert not files.runs_on_first_rank(hvd.callbacks.BestModelCheckpoint(), keras)
+
+
+@without_jax
+@pytest.mark.parametrize("package", PACKAGES)
+@pytest.mark.parametrize("has_callback", [True, False])
+def test_model_fit_gives_each_rank_its_own_masks(package, has_callback, device):
+    package = package_or_skip(package)
+    dropout = package.layers.Dropout(0.5)
+    model = distributed(package, dropout=[dropout])
+    hvd.broadcast_global_variables(0, model)
+    masks = []
+
+    def draw():
+        masks.append(to_numpy(dropout(keras.ops.ones((1, 64)), training=True)).tobytes())
+
+    for _ in range(2):
+        callbacks = [hvd.callbacks.BroadcastGlobalVariablesCallback(0)] * has_callback
+        model.fit(own(X), own(Y), callbacks=[*callbacks, before_batch(package, 0, draw)], **QUIET)
+    assert (
+        len({mask for theirs in hvd.allgather_object(masks) for mask in theirs}) == 2 * hvd.size()
+    )
+    # What the script draws afterwards, such as a split, is the same on all ranks again.
+    framework = importlib.import_module(BACKEND)
+    later = [framework.rand(4) if BACKEND == "torch" else framework.random.uniform([4])]
+    later += [keras.random.uniform((4,))] if package is keras else []
+    assert equal_on_all_ranks(list(map(to_numpy, later)))
+
+
+# --- resuming -------------------------------------------------------------------------------
+
+
+def freezing(package, model, remakes):
+    def freeze(epoch, logs):
+        if epoch == 1:
+            model.layers[0].trainable = False
+            if remakes:
+                model.make_train_function(force=True)
+
+    return package.callbacks.LambdaCallback(on_epoch_begin=freeze)
+
+
+@pytest.mark.parametrize("package", PACKAGES)
+@pytest.mark.parametrize("remakes", [True, False] if BACKEND == "tensorflow" else [True])
+def test_a_resume_restores_frozen_layers(package, remakes, folder):
+    """Without a new training function, TensorFlow goes on training the frozen layer."""
+    if BACKEND == "jax":
+        pytest.skip("in Keras' step on JAX, the optimizer must train all its variables")
+    package = package_or_skip(package)
+
+    def train(name, *callbacks):
+        model = network(package)
+        callbacks = [freezing(package, model, remakes), saving(folder / name), *callbacks]
+        hvd.fit(model, X, Y, 6, epochs=4, callbacks=callbacks, **QUIET)
+        assert not model.layers[0].trainable
+        return model.get_weights()
+
+    expected = train("whole")
+    for batches in (7, 2):  # Within an epoch, and between two.
+        with pytest.raises(InterruptedError):
+            train("parts", before_batch(package, batches, crash))
+    assert furthest(train("parts"), expected) == 0
+
+
+@without_jax
+def test_a_resume_with_a_checkpointer_restores_frozen_layers_and_seeds(folder):
+    def train(name, *callbacks):
+        model = distributed(dropout=[keras.layers.Dropout(0.5)])
+        with Checkpointer(folder / name, every_steps=1, async_save=False) as checkpoint:
+            done = checkpoint.track(model=model).restore() or 0
+            saves = hvd.callbacks.CheckpointCallback(checkpoint, done)
+            callbacks = [freezing(keras, model, remakes=True), *callbacks, saves]
+            options = {"initial_epoch": done, "epochs": 4, "callbacks": callbacks, **QUIET}
+            model.fit(own(X), own(Y), **options)
+        return model.get_weights()
+
+    keras.utils.set_random_seed(0)
+    expected = train("whole")
+    keras.utils.set_random_seed(0)
+    with contextlib.suppress(InterruptedError):
+        train("parts", before_batch(keras, 3, crash))
+    assert furthest(train("parts"), expected) == 0
+
+
+def exported(folder, *options):
+    if hvd.rank():
+        return hvd.broadcast_object(None)
+    target = folder.parent / f"{len(options)}.safetensors"
+    target.unlink(missing_ok=True)
+    arguments = ["export", "--to", str(target), *options, str(folder)]
+    result = CliRunner().invoke(checkpoint_command, arguments, catch_exceptions=False)
+    assert result.exit_code == 0, result.output
+    by_shape = {x.shape: x for x in load_file(target).values()}
+    return hvd.broadcast_object([by_shape[shape] for shape in [(3, 8), (8,), (8, 1), (1,)]])
+
+
+@pytest.mark.parametrize("package", PACKAGES)
+@pytest.mark.parametrize("kind", ["average", "best"])
+def test_export_and_load_give_the_weights_that_fit_has_ended_with(package, kind, folder):
+    package = package_or_skip(package)
+
+    def train(name, epochs):
+        model = network(package, package.optimizers.SGD(0.05, use_ema=kind == "average"))
+        callbacks = [saving(folder / name)]
+        if kind == "best":
+            callbacks.append(package.callbacks.EarlyStopping(patience=2, restore_best_weights=True))
+        options = {"validation_data": (X, -Y), "callbacks": callbacks, **QUIET}
+        hvd.fit(model, X, Y, 18, epochs, **options)
+        return model.get_weights()
+
+    for _ in range(2):  # The second start finds the result.
+        weights = train("run", 3)
+        assert furthest(exported(folder / "run"), weights) == 0
+    assert furthest(exported(folder / "run", "--step", "3"), weights) > 0
+    model = network(package)
+    load(folder / "run", model=model)
+    assert furthest(model.get_weights(), weights) == 0
+    if kind == "average":  # More epochs continue from the last step.
+        weights = train("run", 4)
+        assert furthest(weights, train("longer", 4)) == 0
+        assert furthest(exported(folder / "run"), weights) == 0
+
+
+def test_a_fit_that_builds_on_an_extended_one_is_refused(folder):
+    def train(name, epochs, is_independent):
+        callbacks = [saving(folder / name)]
+        model = network()
+        hvd.fit(model, X, Y, 18, epochs, callbacks=callbacks, **QUIET)
+        hvd.fit(network() if is_independent else model, X, Y, 18, callbacks=callbacks, **QUIET)
+
+    for epochs in (1, 2):
+        train("folds", epochs, is_independent=True)
+    assert Store(folder / "folds").names() == []  # These fits end with their last step's weights.
+    train("stages", 1, is_independent=False)
+    with pytest.raises(CheckpointError, match=r"(?s)earlier fit\(\).*delete"):
+        train("stages", 2, is_independent=False)
