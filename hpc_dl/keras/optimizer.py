@@ -110,6 +110,8 @@ _MOVED_WRAPPER = "_moved_distribution"
 
 #: Under ``--as-horovod``, the learning rate that each optimizer had when it was wrapped.
 _wrapped_rates: WeakKeyDictionary[Any, float | None] = WeakKeyDictionary()
+#: For each model, the optimizers that update it although they are not its attributes.
+_adopted: WeakKeyDictionary[Any, list[Any]] = WeakKeyDictionary()
 
 
 def DistributedOptimizer(  # noqa: N802  (Horovod's name)
@@ -339,6 +341,7 @@ class OptimizerWrapper:
             hooks: The hooks that an earlier wrapper has installed on a Keras 2 optimizer.
         """
         check_momentum(optimizer)
+        check_loss_scale(optimizer, options, strategy)
         check_layouts()
         self._optimizer = optimizer
         self._options = options
@@ -778,10 +781,18 @@ def is_distributed(optimizer: Any) -> bool:
 
 
 def distributions_of(model: Any) -> list[OptimizerWrapper]:
-    """Return the wrappers of a model's distributed optimizers, compiled or in attributes."""
+    """Return the wrappers of a model's optimizers: compiled, in attributes, or adopted."""
     optimizers: list[Any] = [getattr(model, "optimizer", None), *model_optimizers(model).values()]
+    optimizers += _adopted.get(model, ())
     # An optimizer may be in several attributes.
     return list(dict.fromkeys(x.distribution for x in optimizers if is_distributed(x)))
+
+
+def adopt_optimizer(model: Any, optimizer: Any) -> None:
+    """Count an optimizer among those of a model, although it is not one of its attributes."""
+    adopted = _adopted.setdefault(model, [])
+    if not any(optimizer is other for other in adopted):
+        adopted.append(optimizer)
 
 
 def distribute_outermost(model: Any, is_training: bool = True) -> None:
@@ -914,6 +925,29 @@ def check_momentum(optimizer: Any) -> None:
             f"gradient_accumulation_steps={optimizer.gradient_accumulation_steps} would "
             "accumulate momentum; pass backward_passes_per_step to DistributedOptimizer instead"
         )
+
+
+def check_loss_scale(optimizer: Any, options: GradientOptions, strategy: Strategy) -> None:
+    """Reject a compression with a state, if that state cannot follow a changing loss scale.
+
+    Raises:
+        UnsupportedError: Residuals would be fed back at the wrong scale.
+    """
+    if inner_optimizer(optimizer) is optimizer or strategy.travels is not Travels.GRADIENT:
+        return
+    if is_keras2(optimizer) and optimizer.dynamic:
+        cause, remedy = "Keras 2", "use Keras 3"
+    elif strategy != AllReduce():
+        cause, remedy = f"strategy={strategy.name!r}", "remove the strategy"
+    else:
+        return
+    for rule in host_policy(options.compression).rules:
+        if rule.scheme.residual != "off" or rule.scheme.momentum:
+            raise UnsupportedError(
+                f"compression {rule.scheme.name!r} carries gradients over to the next step, and "
+                f"with {cause} they cannot follow the scale of a LossScaleOptimizer. Use the "
+                f"policy mixed_bfloat16 or compression='fp16', or {remedy}"
+            )
 
 
 def check_layouts() -> None:

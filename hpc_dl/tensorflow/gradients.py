@@ -39,7 +39,7 @@ from hpc_dl.sync.zero.reduce_scatter import FindRows, RowReduction, RowStep
 from hpc_dl.tensorflow import horovod_ops, host
 from hpc_dl.tensorflow.collectives import allreduce_dense, find_device_operations, why_not_on_device
 from hpc_dl.tensorflow.compression import CASTS, graph_cast
-from hpc_dl.tensorflow.devices import check_own_gpu, warn_of_host_copies
+from hpc_dl.tensorflow.devices import check_own_gpu, check_placement, warn_of_host_copies
 from hpc_dl.tensorflow.sessions import is_session_graph
 from hpc_dl.world import CallSignature, Group, ProcessSet, global_process_set
 from hpc_dl.world.collectives import ScaleFactors
@@ -100,6 +100,7 @@ class TensorFlowReduction:
             MismatchError: The ranks reduce different gradients. Raised on every rank.
             ReplicaDivergenceError: The variables differ between ranks. Raised on every rank.
         """
+        check_placement(g.source for g in gradients if hasattr(g.source, "assign"))
         # Sessions match collectives by their inputs' names. In a scope, those do not depend on
         # operations that only some ranks have, such as summaries.
         with tf.name_scope("HpcDlGradients"):
