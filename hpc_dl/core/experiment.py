@@ -333,8 +333,8 @@ def describe_refusal(
     )
 
 
-def how_to_accept(names: Sequence[str]) -> str:
-    """Return the advice for accepting changes of these settings."""
+def how_to_accept(names: Sequence[str], taker: str = "the Checkpointer or callback") -> str:
+    """Return the advice for accepting changes of these settings; ``taker`` has the argument."""
     variable = f"{MAY_CHANGE}={shlex.quote(','.join(names))}"
     run = current_run()
     if run.submission:
@@ -342,4 +342,4 @@ def how_to_accept(names: Sequence[str]) -> str:
         how = f"run `hpc-dl resume {shlex.quote(resumed)} --set environment.{variable}`"
     else:
         how = f"set {variable}"
-    return f"{how}, or pass may_change={json.dumps(list(names))} to the Checkpointer or callback"
+    return f"{how}, or pass may_change={json.dumps(list(names))} to {taker}"

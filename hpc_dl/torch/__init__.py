@@ -103,6 +103,7 @@ if TYPE_CHECKING:
     from hpc_dl.torch.onebit import OneBitAdam, OneBitLamb
     from hpc_dl.torch.parallel import parallelize
     from hpc_dl.torch.pipelining import pipeline
+    from hpc_dl.torch.prediction import predict
     from hpc_dl.torch.sync_batch_norm import SyncBatchNorm
     from hpc_dl.world.process_mesh import Mesh, mesh
     from hpc_dl.world.timeline import start_timeline, stop_timeline
@@ -116,6 +117,7 @@ else:
             "hpc_dl.torch.onebit": ["OneBitAdam", "OneBitLamb"],
             "hpc_dl.torch.parallel": ["parallelize"],
             "hpc_dl.torch.pipelining": ["pipeline"],
+            "hpc_dl.torch.prediction": ["predict"],
             "hpc_dl.torch.sync_batch_norm": ["SyncBatchNorm"],
             "hpc_dl.world.process_mesh": ["Mesh", "mesh"],
             "hpc_dl.world.timeline": ["start_timeline", "stop_timeline"],
@@ -196,6 +198,7 @@ __all__ = [
     "parallelize",
     "pipeline",
     "poll",
+    "predict",
     "rank",
     "reducescatter",
     "reducescatter_async",

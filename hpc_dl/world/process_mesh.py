@@ -116,6 +116,7 @@ def mesh(pipeline: int = 1, tensor: int = 1, shard: int = 1) -> Mesh:
         pipeline,
     )
     found.ranks = ranks
+    current().meshes.append(ranks)
     found.shard_size = layout.shard
     found.tensor_rank = tensor_rank
     found.tensor_size = tensor

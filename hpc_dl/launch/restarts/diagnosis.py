@@ -7,7 +7,7 @@ import time
 from contextlib import suppress
 from typing import Any, Dict, Mapping, NamedTuple, Optional, Sequence
 
-from hpc_dl.core.run_files import HANGS, OOM_KILL, RESTARTS, SAVES
+from hpc_dl.core.run_files import HANGS, OOM_KILL, PREDICTED, RESTARTS, SAVES
 from hpc_dl.launch.restarts.ending import (
     DEVICE_ERROR,
     ERROR,
@@ -345,7 +345,9 @@ class Evidence:
         """
         if self.saves("from scratch"):
             return False
-        return bool(self.saves("saved")) or has_saved(os.path.dirname(self._saves), since)
+        if self.saves("saved") or self.saves(PREDICTED):
+            return True
+        return has_saved(os.path.dirname(self._saves), since)
 
     def hang(self, after: float = 0.0, sent: Optional[Dict[str, Any]] = None) -> Optional[Failure]:
         """Return the hang for which the monitor has ended the job, if it has.
