@@ -34,7 +34,7 @@ bench-ddp: .venv/stamp-all  ## step time of DDP over gloo and over the hpc_dl ba
 bench-keras: horovod  ## Keras 2 step time, against Horovod and MultiWorkerMirroredStrategy
 	$(HPC_DL) launch -n 2 benchmarks/keras_step_time.py
 
-bench-keras-fit: .venv/stamp-all  ## hvd.fit against a port by hand and Keras' DataParallel; its memory
+bench-keras-fit: .venv/stamp-all  ## hvd.fit against MultiWorkerMirroredStrategy and DataParallel
 	for backend in tensorflow torch jax; do \
 	    KERAS_BACKEND=$$backend $(HPC_DL) launch -n 2 benchmarks/keras_fit.py || exit; done
 

@@ -48,7 +48,6 @@ hvd.fit(  # 3. in place of model.fit; the ranks divide each batch of 64
     x,
     y,
     batch_size=64,
-    global_batch=True,
     epochs=args.epochs,
     validation_split=0.2,
     callbacks=callbacks,

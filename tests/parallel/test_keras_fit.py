@@ -1,8 +1,10 @@
 """``hvd.fit`` gives the weights, metrics and files of one process, for every kind of data."""
 
 import csv
+import itertools
 import logging
 import random
+import types
 
 import keras
 import numpy as np
@@ -23,6 +25,7 @@ import hpc_dl.keras as hvd
 from hpc_dl.core import omissions
 from hpc_dl.errors import MismatchError, OptionError, UnsupportedError
 from hpc_dl.keras.callbacks.resume import completed_fits
+from hpc_dl.keras.fitting import dealing
 
 pytestmark = [
     pytest.mark.system,
@@ -73,24 +76,33 @@ def several_ranks():
 @pytest.mark.parametrize("package", PACKAGES)
 @pytest.mark.parametrize(
     ("count", "global_batch"),
-    [(60, False), (62, False), (47, True), pytest.param(2, False, marks=pytest.mark.slow)],
+    [(62, False), (47, None), pytest.param(2, False, marks=pytest.mark.slow)],
 )
 def test_arrays_of_any_length_equal_one_process(package, count, global_batch, device):
     package = package_or_skip(package)
     x, y = samples(count)
     options = {"epochs": 2, "validation_split": 0.2, "class_weight": {0: 0.5, 1: 2.0}, **QUIET}
-    whole = 7 if global_batch else 4 * hvd.size()
+    own, whole = (7, 7) if global_batch is None else (4, 4 * hvd.size())
     expected = network(package).fit(x, y, batch_size=whole, **options)
     model = network(package, seed=hvd.rank())
-    found = hvd.fit(model, x, y, 7 if global_batch else 4, global_batch=global_batch, **options)
-    assert_same_training(found, expected, exact_training_metrics=count == 60)
+    found = hvd.fit(model, x, y, own, global_batch=global_batch, **options)
+    assert_same_training(found, expected)
     assert not warned()
 
 
 @pytest.mark.parametrize(
-    "kind", ["dict", "tensor", "hdf5", "sparse", pytest.param("frame", marks=pytest.mark.slow)]
+    "kind",
+    [
+        "dict",
+        "tensor",
+        "hdf5",
+        "sparse",
+        "lists",
+        "tf sparse",
+        pytest.param("frame", marks=pytest.mark.slow),
+    ],
 )
-def test_other_arrays_with_sample_weights(kind, tmp_path):
+def test_other_arrays_with_sample_weights(kind, tmp_path, request):
     x, y = samples(23)
     weights = np.linspace(0.5, 2, len(x))
     options = {"batch_size": 5, "sample_weight": weights, **QUIET}
@@ -103,13 +115,17 @@ def test_other_arrays_with_sample_weights(kind, tmp_path):
         x = pytest.importorskip("h5py").File(tmp_path / "x.h5", "w").create_dataset("x", data=x)
     elif kind == "sparse":
         x = pytest.importorskip("scipy.sparse").coo_matrix(x)
+    elif kind == "lists":
+        x, y = x.tolist(), y.tolist()
+    elif kind == "tf sparse":
+        x = request.getfixturevalue("tf").sparse.from_dense(x)
     else:
         pandas = pytest.importorskip("pandas")
         labels = np.arange(len(x))[::-1]
         x, y = pandas.DataFrame(x, labels), pandas.Series(y[:, 0], labels)
     model = network(named=kind == "dict")
-    found = hvd.fit(model, x, y, validation_data=(x, y, weights), global_batch=True, **options)
-    assert_same_training(found, expected, exact_training_metrics=False)
+    found = hvd.fit(model, x, y, validation_data=(x, y, weights), **options)
+    assert_same_training(found, expected)
 
 
 def test_several_outputs_with_a_loss_for_each_pixel():
@@ -127,8 +143,8 @@ def test_several_outputs_with_a_loss_for_each_pixel():
     x = np.random.default_rng(0).normal(size=(11, 2, 3, 2))
     y = [np.eye(2)[x.argmax(-1)], x[..., :1]]
     expected = make().fit(x, y, batch_size=5, **QUIET)
-    found = hvd.fit(make(), x, y, batch_size=5, global_batch=True, **QUIET)
-    assert_same_training(found, expected, exact_training_metrics=False)
+    found = hvd.fit(make(), x, y, batch_size=5, **QUIET)
+    assert_same_training(found, expected)
 
 
 @without_jax
@@ -148,19 +164,19 @@ def test_a_custom_step_gets_its_inputs_as_in_one_process():
         return model
 
     x, _ = samples(12)
-    expected = make().fit(x, batch_size=6, **QUIET)
-    assert_same_training(hvd.fit(make(), x, batch_size=6, global_batch=True, **QUIET), expected)
-    if hvd.size() > 1:
-        with pytest.raises(OptionError, match=f"multiple of {hvd.size()}"):
-            hvd.fit(make(), x, batch_size=7, global_batch=True, **QUIET)
+    expected = make().fit(x, batch_size=7, **QUIET)
+    assert_same_training(hvd.fit(make(), x, batch_size=7, **QUIET), expected)
 
 
 def test_steps_are_those_of_one_process():
-    x, y = samples(16 * hvd.size())
     size = hvd.size()
+    x, y = samples(16 * size)
     options = {"epochs": 2, "validation_data": (x, y), "validation_batch_size": 3, **QUIET}
-    expected = network().fit(x, y, 4 * size, steps_per_epoch=2, validation_steps=3, **options)
-    found = hvd.fit(network(), x, y, 4, steps_per_epoch=2 * size, validation_steps=3, **options)
+    options["validation_steps"] = 3
+    expected = network().fit(x, y, 4 * size, steps_per_epoch=2, **options)
+    assert_same_training(hvd.fit(network(), x, y, 4 * size, steps_per_epoch=2, **options), expected)
+    # Whole batches: the steps are rounded up, so that an epoch loses no batch.
+    found = hvd.fit(network(), x, y, 4, steps_per_epoch=size + 1, global_batch=False, **options)
     assert_same_training(found, expected)
 
 
@@ -182,7 +198,7 @@ def test_each_epoch_and_each_fit_has_its_own_order_and_no_copy():
     x, epochs, model = x.view(Watched), [], network()
     for _ in range(2):
         x.reads = []
-        hvd.fit(model, x, y, batch_size=4, epochs=2, verbose=0, callbacks=[Mark()])
+        hvd.fit(model, x, y, 4 * hvd.size(), epochs=2, verbose=0, callbacks=[Mark()])
     assert all(len(batch) == 4 for epoch in epochs for batch in epoch)
     orders = [
         tuple(np.ravel(by_rank)) for by_rank in zip(*hvd.allgather_object(epochs), strict=True)
@@ -194,69 +210,216 @@ def test_each_epoch_and_each_fit_has_its_own_order_and_no_copy():
 # --- batches --------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("package", PACKAGES)
-def test_a_py_dataset_equals_one_process(package):
+def batches_of(kind, package, count, batch_size, request):
+    """Return the same batches as one of the kinds of data that rank 0 reads."""
+    x, y = samples(count, "float32")
+    dataset = Batches.of(package)(x, y, batch_size)
+    if kind == "dataset":
+        return dataset
+    if kind == "loader":
+        data = pytest.importorskip("torch.utils.data")
+        return data.DataLoader(list(zip(x, y, strict=True)), batch_size)
+    if kind == "generator":
+        return (dataset[step % len(dataset)] for step in itertools.count())
+    data = request.getfixturevalue("tf").data.Dataset.from_tensor_slices((x, y))
+    if kind == "unknown":
+        return data.filter(lambda x, y: True).batch(batch_size).cache()
+    return data.shuffle(count, seed=1).batch(batch_size)
+
+
+@pytest.mark.parametrize(
+    ("package", "kind"),
+    [
+        *(("keras", x) for x in ("dataset", "pipeline", "unknown", "generator", "loader")),
+        ("tf_keras", "dataset"),
+        *(
+            pytest.param("tf_keras", x, marks=pytest.mark.slow)
+            for x in ("pipeline", "unknown", "generator")
+        ),
+    ],
+)
+def test_dealt_batches_equal_one_process(package, kind, request, caplog, device):
     package = package_or_skip(package)
-    x, y = samples(12 * hvd.size())
-    options = {"epochs": 2, "class_weight": {0: 0.5, 1: 2.0}, **QUIET}
-    options["validation_data"] = Batches.of(package)(*samples(11), 4)
-    expected = network(package).fit(Batches.of(package)(x, y, 4 * hvd.size()), **options)
-    found = hvd.fit(network(package), Batches.of(package)(x, y, 4), **options)
-    assert_same_training(found, expected)
-    assert not warned()
+    if kind == "loader" and BACKEND != "torch":
+        pytest.skip("importing torch would slow down the other tests of this session")
 
+    def train(fit):
+        options = {"epochs": 3, **QUIET}
+        if kind == "generator":
+            options["steps_per_epoch"] = 3
+            options["validation_data"] = samples(11)
+        else:  # The last batch has one row, and a rank may have no validation batch.
+            options["validation_data"] = batches_of(kind, package, 11, 4, request)
+        if kind not in ("generator", "loader"):
+            options["class_weight"] = {0: 0.5, 1: 2.0}
+        return fit(network(package), batches_of(kind, package, 22, 7, request), **options)
 
-@pytest.mark.parametrize("count", [3, 18])
-def test_a_py_dataset_of_any_length_loses_no_batch(count):
-    data = Batches.of(keras)(*samples(count), 4)
-    clear = keras.callbacks.LambdaCallback(on_epoch_begin=lambda *_: data.reads.clear())
-    history = hvd.fit(network(), data, verbose=0, callbacks=[clear])
-    assert history.params["steps"] == -(-len(data) // hvd.size())
-    assert set().union(*hvd.allgather_object(data.reads)) == set(range(len(data)))
-    assert not warned() or count == 3
-
-
-@pytest.mark.parametrize("package", PACKAGES)
-def test_a_shuffled_pipeline_equals_one_process(tf, package, caplog):
-    package = package_or_skip(package)
-
-    def pipeline(count, batch_size):
-        data = tf.data.Dataset.from_tensor_slices(samples(count, "float32"))
-        return data.shuffle(count, seed=1).batch(batch_size)
-
-    count = 12 * hvd.size()
-    options = {"epochs": 2, "class_weight": {0: 0.5, 1: 2.0}, **QUIET}
-    options["validation_data"] = pipeline(11, 4)
-    expected = network(package).fit(pipeline(count, 4 * hvd.size()), **options)
+    expected = train(package.Model.fit)
     with caplog.at_level(logging.INFO, "hpc_dl"):
-        found = hvd.fit(network(package), pipeline(count, 4), **options)
-    assert_same_training(found, expected)
-    assert ("each rank reads all" in hvd.broadcast_object(caplog.text)) == (hvd.size() > 1)
+        assert_same_training(train(hvd.fit), expected)
+    assert ("rank 0 reads" in hvd.broadcast_object(caplog.text)) == (hvd.size() > 1)
     assert not warned()
 
 
-@pytest.mark.parametrize("count", [3, 18])
-def test_a_pipeline_of_any_length(tf, count):
-    data = tf.data.Dataset.from_tensor_slices(samples(count, "float32")).batch(4)
-    unknown = data.filter(lambda x, y: True)
-    history = hvd.fit(network(), data, epochs=2, verbose=0, validation_data=unknown)
-    assert history.params["steps"] == -(-len(data) // hvd.size())
-    result = history.model.evaluate(data, verbose=0, return_dict=True)
-    assert {name: history.history[f"val_{name}"][-1] for name in result} == pytest.approx(result)
-    with pytest.raises(OptionError, match="steps_per_epoch"):
-        hvd.fit(network(), unknown, verbose=0)
-    history = hvd.fit(network(), unknown, epochs=2, steps_per_epoch=3 * hvd.size(), verbose=0)
-    assert history.params["steps"] == 3
+@pytest.mark.parametrize("kind", ["dataset", "unknown"])
+def test_whole_batches_equal_a_larger_batch(kind, request):
+    size = hvd.size()
+    count = 4 * (2 * size + 1)  # Only rank 0 has a batch in the last step.
+    options = {"epochs": 2, "class_weight": {0: 0.5, 1: 2.0}, **QUIET}
+    options["validation_data"] = batches_of(kind, keras, 3, 4, request)
+    expected = network().fit(batches_of(kind, keras, count, 4 * size, request), **options)
+    data = batches_of(kind, keras, count, 4, request)
+    assert_same_training(hvd.fit(network(), data, global_batch=False, **options), expected)
+    assert not warned()
 
 
-def test_pipelines_in_different_orders_get_a_warning(tf):
+def test_only_rank_0_reads_so_the_ranks_orders_do_not_matter():
+    def make(seed):
+        data = Batches.of(keras)(*samples(20), 4)
+        generator = np.random.default_rng(seed)
+        data.on_epoch_end = lambda: generator.shuffle(data._order)
+        return data
+
+    data = make(hvd.rank())
+    found = hvd.fit(network(), data, epochs=2, **QUIET)
+    assert bool(data.reads) == (hvd.rank() == 0)
+    assert_same_training(found, network().fit(make(0), epochs=2, **QUIET))
+    if hvd.size() > 1:
+        with pytest.raises(MismatchError, match="different orders"):
+            hvd.fit(network(), make(hvd.rank()), global_batch=False, **QUIET)
+
+
+def test_whole_batches_accept_a_dataset_with_its_own_augmentation():
+    class Noisy(Batches.of(keras)):
+        generator = np.random.default_rng(hvd.rank())
+
+        def __getitem__(self, index):
+            x, y = super().__getitem__(index)
+            return x + self.generator.random(x.shape, np.float32), y
+
+    history = hvd.fit(network(), Noisy(*samples(24), 4), global_batch=False, **QUIET)
+    assert history.params["steps"] == 6 // hvd.size()
+
+
+@pytest.mark.parametrize("package", ["keras", pytest.param("tf_keras", marks=pytest.mark.slow)])
+def test_a_py_dataset_may_become_shorter(package):
+    package = package_or_skip(package)
+
+    class Shrinking(Batches.of(package)):
+        def on_epoch_end(self):
+            self.ends = getattr(self, "ends", 0) + 1
+            if self.ends == 2:
+                self.x = self.x[:12]
+
+    expected = network(package).fit(Shrinking(*samples(20), 4), epochs=3, **QUIET)
+    found = hvd.fit(network(package), Shrinking(*samples(20), 4), epochs=3, **QUIET)
+    assert_same_training(found, expected)
+
+
+def test_ragged_sparse_and_string_batches(tf):
+    if BACKEND != "tensorflow":
+        pytest.skip("only TensorFlow trains on these")
+
+    class Mixed(keras.Model):
+        def __init__(self):
+            super().__init__()
+            self.dense = keras.layers.Dense(1, kernel_initializer="ones")
+
+        def call(self, x):
+            features = [
+                tf.reduce_sum(x["ragged"], 1)[:, None],
+                tf.sparse.to_dense(x["sparse"]),
+                tf.cast(tf.strings.length(x["text"]), "float32")[:, None],
+            ]
+            return self.dense(tf.concat(features, 1))
+
+    x, y = samples(11, "float32")
+    inputs = {
+        "ragged": tf.ragged.constant([row[: i % 4] for i, row in enumerate(x.tolist())]),
+        "sparse": tf.sparse.from_dense(np.maximum(x, 0)),
+        "text": ["a" * (i % 3) for i in range(len(x))],
+    }
+    data = tf.data.Dataset.from_tensor_slices((inputs, y)).batch(5)
+
+    def train(fit):
+        model = Mixed()
+        model(next(iter(data))[0])
+        model.compile(keras.optimizers.SGD(0.05), "mse", jit_compile=False)
+        return fit(model, data, validation_data=data, **QUIET)
+
+    assert_same_training(train(hvd.fit), train(keras.Model.fit))
+
+
+def test_a_generator_may_fill_the_same_arrays_again():
+    x, y = samples(24, "float32")
+
+    def batches():
+        buffers = x[:4].copy(), y[:4].copy()
+        for start in range(0, 24, 4):
+            buffers[0][:], buffers[1][:] = x[start : start + 4], y[start : start + 4]
+            yield buffers
+
+    assert_same_training(hvd.fit(network(), batches(), **QUIET), network().fit(x, y, 4, **QUIET))
+
+
+def test_an_error_of_the_data_ends_all_ranks_and_the_next_fit_works():
+    x, y = samples(4, "float32")
+
+    def batches():
+        yield from [(x, y)] * 4
+        raise CrashError("no such file")
+
+    with pytest.raises(Exception, match="no such file"):
+        hvd.fit(network(), batches(), **QUIET)
+    assert_same_training(hvd.fit(network(), iter([(x, y)]), **QUIET), network().fit(x, y, **QUIET))
+
+
+def test_a_slow_reader_is_named_once(monkeypatch, caplog):
     several_ranks()
-    data = tf.data.Dataset.from_tensor_slices(samples(32, "float32"))
-    data = data.shuffle(32, seed=hvd.rank()).batch(4)
-    hvd.fit(network(), data, validation_data=data, verbose=0)
-    text = warned()
-    assert "the training data begins" in text
-    assert "the validation data begins" in text
+    # The clock advances only while a batch is read.
+    clock = types.SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
+    monkeypatch.setattr(dealing, "time", clock)
+    monkeypatch.setattr(dealing._ForTraining, "_has_warned", False)
+
+    def batches():
+        for _ in range(12):
+            clock.now += 15
+            yield samples(4, "float32")
+
+    hvd.fit(network(), batches(), **QUIET)
+    assert hvd.broadcast_object(caplog.text).count("lambda rank, size") == 1
+
+
+def test_the_default_seed_follows_the_script():
+    def weights(seed):
+        model = network()
+        keras.utils.set_random_seed(seed)
+        hvd.fit(model, Batches.of(keras)(*samples(8), 4, is_random=True), verbose=0)
+        return model.get_weights()[0].tolist()
+
+    assert weights(1) == weights(1) != weights(2)
+
+
+def test_the_sampler_of_a_function_is_told_the_epoch():
+    if BACKEND != "torch":
+        pytest.skip("importing torch would slow down the other tests of this session")
+    data = pytest.importorskip("torch.utils.data")
+    rows = list(zip(*samples(8 * hvd.size(), "float32"), strict=True))
+    sampler = data.DistributedSampler(rows, hvd.size(), hvd.rank())
+    loader = data.DataLoader(rows, 4, sampler=sampler)
+    hvd.fit(network(), lambda rank, size: loader, epochs=3, **QUIET)
+    assert sampler.epoch == 3
+    if hvd.size() > 1:
+        with pytest.raises(MismatchError, match="sharded already"):
+            hvd.fit(network(), loader, **QUIET)
+
+
+def test_a_sharded_pipeline_is_refused_but_not_a_subsample(tf):
+    several_ranks()
+    data = tf.data.Dataset.from_tensor_slices(samples(24, "float32"))
+    with pytest.raises(MismatchError, match="sharded already"):
+        hvd.fit(network(), data.shard(hvd.size(), hvd.rank()).batch(4), **QUIET)
+    assert hvd.fit(network(), data.shard(3, 0).batch(4), **QUIET).params["steps"] == 2
 
 
 @pytest.mark.parametrize("kind", ["arrays", "dataset", "pipeline", "generator", "list"])
@@ -333,7 +496,9 @@ def test_files_are_written_once_and_are_complete(options, folder, device, capsys
         keras.callbacks.ModelCheckpoint(folder / "{epoch}-{batch}.keras", save_freq=3),
         keras.callbacks.CSVLogger(folder / "log.csv"),
     ]
-    history = hvd.fit(model, x, y, 4, 2, validation_split=0.2, callbacks=callbacks, verbose=2)
+    history = hvd.fit(
+        model, x, y, 4 * hvd.size(), 2, validation_split=0.2, callbacks=callbacks, verbose=2
+    )
     assert ("Epoch 1/2" in capsys.readouterr().out) == (hvd.rank() == 0)
     with (folder / "log.csv").open() as file:
         rows = list(csv.DictReader(file))
@@ -346,14 +511,6 @@ def test_files_are_written_once_and_are_complete(options, folder, device, capsys
     assert not warned()
 
 
-@without_jax
-def test_a_summed_loss_gets_a_warning():
-    model = network()
-    model.compile("sgd", keras.losses.MeanSquaredError(reduction="sum"), jit_compile=False)
-    hvd.fit(model, *samples(8), verbose=0)
-    assert ("op=hvd.Sum" in warned()) == (hvd.size() > 1)
-
-
 def test_a_second_fit_after_unfreezing(device):
     def train(fit, batch_size):
         model = network()
@@ -363,7 +520,7 @@ def test_a_second_fit_after_unfreezing(device):
             history = fit(model, *samples(24), batch_size=batch_size, **QUIET)
         return history
 
-    assert_same_training(train(hvd.fit, 4), train(keras.Model.fit, 4 * hvd.size()))
+    assert_same_training(train(hvd.fit, 7), train(keras.Model.fit, 7))
 
 
 @without_jax
@@ -384,6 +541,9 @@ def test_the_optimizers_of_a_custom_step_are_wrapped():
     [
         ("keras", "arrays"),
         ("keras", "augmented"),
+        ("keras", "split pipeline"),
+        pytest.param("keras", "generator", marks=pytest.mark.slow),
+        pytest.param("tf_keras", "split pipeline", marks=pytest.mark.slow),
         # Its crash leaves Keras' workers running, so it shares no session of CI with other tests.
         pytest.param("keras", "workers", marks=pytest.mark.slow),
         pytest.param("keras", "windows", marks=pytest.mark.slow),
@@ -391,19 +551,31 @@ def test_the_optimizers_of_a_custom_step_are_wrapped():
         ("tf_keras", "augmented"),
     ],
 )
-def test_a_resume_is_exact(package, kind, folder, caplog):
+def test_a_resume_is_exact(package, kind, folder, caplog, request):
     package = package_or_skip(package)
 
     def train(name, crash=None):
         completed_fits.clear()
         model = network(package, dropout=0.2)
         x, y = samples(17 * hvd.size())
-        options = {"x": x, "y": y, "batch_size": 4, "validation_split": 0.1}
+        options = {"x": x, "y": y, "batch_size": 4 * hvd.size(), "validation_split": 0.1}
         if kind == "windows":
-            options["steps_per_epoch"] = 3 * hvd.size()
+            options["steps_per_epoch"] = 3
+        elif kind == "split pipeline":  # Each validation advances the shuffle of the training data.
+            data = request.getfixturevalue("tf").data.Dataset.from_tensor_slices((x, y))
+            data = data.shuffle(len(x), seed=0)
+            options = {
+                "x": data.skip(4).batch(4 * hvd.size()),
+                "validation_data": data.take(4).batch(2),
+            }
+        elif kind == "generator":
+            draws = (np.random.choice(len(x), 4) for _ in itertools.count())
+            options = {"x": ((x[rows], y[rows]) for rows in draws), "steps_per_epoch": 4}
+            held_out = ((x[i : i + 2], y[i : i + 2]) for i in itertools.count())
+            options |= {"validation_data": held_out, "validation_steps": 3}
         elif kind != "arrays":
             workers = {"workers": 2, "use_multiprocessing": True} if kind == "workers" else {}
-            options = {"x": Batches.of(package)(x, y, 4, is_random=True, **workers)}
+            options = {"x": Batches.of(package)(x, y, 4 * hvd.size(), is_random=True, **workers)}
             options["validation_data"] = Batches.of(package)(x, y, 8, is_random=True)
         callbacks = [
             hvd.callbacks.CheckpointCallback(folder / name, every_steps=2),
@@ -423,6 +595,23 @@ def test_a_resume_is_exact(package, kind, folder, caplog):
     assert not [x.getMessage() for x in warnings if x.name.startswith("hpc_dl")]
 
 
+def test_an_unseeded_run_resumes_with_its_order(folder):
+    def train(name, seed, crash=None):
+        completed_fits.clear()
+        model = network()
+        random.seed(seed)
+        callbacks = [
+            hvd.callbacks.CheckpointCallback(folder / name, every_steps=1),
+            Crash.of(keras)(crash, None),
+        ]
+        hvd.fit(model, *samples(16), 4, epochs=2, verbose=0, callbacks=callbacks)
+        return model.get_weights()
+
+    with pytest.raises(CrashError):
+        train("parts", 1, crash=(0, 2))
+    np.testing.assert_equal(train("parts", 2), train("whole", 1))
+
+
 # --- bad input ------------------------------------------------------------------------------
 
 
@@ -434,18 +623,36 @@ def test_bad_input_is_refused_before_the_first_step(folder):
         ("compile", keras.Sequential([keras.layers.Dense(1)]), {"x": x, "y": y}),
         ("model first", x, {"x": y}),
         ("CheckpointCallback", model, {"x": x, "y": y, "callbacks": [backup]}),
-        ("lambda rank, size", model, {"x": iter([(x, y)])}),
-        ("np.asarray", model, {"x": x.tolist(), "y": y.tolist()}),
+        ("lambda rank, size", model, {"x": 5}),
+        ("arrays for both", model, {"x": iter([x]), "y": y}),
         ("different lengths", model, {"x": x, "y": y[1:]}),
         ("empty", model, {"x": x[:0], "y": y[:0]}),
         ("empty", model, {"x": lambda rank, size: (x[:rank], y[:rank])}),
         ("steps_per_epoch", model, {"x": lambda rank, size: iter([(x, y)])}),
         ("validation_split=0.99", model, {"x": x, "y": y, "validation_split": 0.99}),
         ("validation_data", model, {"x": Batches.of(keras)(x, y, 4), "validation_split": 0.5}),
-        ("global_batch", model, {"x": Batches.of(keras)(x, y, 4), "global_batch": True}),
+        ("global_batch", model, {"x": lambda rank, size: (x, y), "global_batch": True}),
         ("batch_size=0", model, {"x": x, "y": y, "batch_size": 0}),
         ("steps_per_epoch=2.5", model, {"x": x, "y": y, "steps_per_epoch": 2.5}),
     ]
+    if hvd.size() > 1:
+        warm_up = hvd.callbacks.LearningRateWarmupCallback(0.1)
+        memory = keras.layers.SimpleRNN(1, stateful=True)
+        stateful = keras.Sequential([keras.Input((3, 1), batch_size=4), memory])
+        stateful.compile("sgd", "mse")
+
+        class Cursor(Batches.of(keras)):
+            def __getitem__(self, index):
+                return super().__getitem__(len(self.reads))
+
+        cases += [
+            ("at least", model, {"x": x, "y": y, "batch_size": 1}),
+            ("at least", model, {"x": Batches.of(keras)(x, y, 1)}),
+            ("global_batch=False", model, {"x": iter([(x, y[1:])])}),
+            ("global_batch=True", model, {"x": x, "y": y, "callbacks": [warm_up]}),
+            ("stateful", stateful, {"x": x[..., None], "y": y, "batch_size": 4}),
+            ("ignores the index", model, {"x": Cursor(x, y, 4), "global_batch": False}),
+        ]
     for remedy, first, arguments in cases:
         with pytest.raises(OptionError, match=remedy):
             hvd.fit(first, verbose=0, **arguments)
@@ -460,7 +667,7 @@ def test_data_that_differs_between_ranks_is_refused():
         ("training data has different lengths", {"x": x[hvd.rank() :], "y": y[hvd.rank() :]}),
         ("set_random_seed", {"x": x[order], "y": y[order], "validation_split": 0.25}),
         ("validation data", {"x": x, "y": y, "validation_data": (x[order[:4]], y[order[:4]])}),
-        ("different batches", {"x": Batches.of(keras)(x[order], y[order], 4)}),
+        ("lambda rank, size", {"x": Batches.of(keras)(x[4 * hvd.rank() :], y, 4)}),
     ]
     for message, arguments in cases:
         with pytest.raises(MismatchError, match=message):

@@ -37,7 +37,7 @@ def network(package=keras, seed=0, dropout=0.0, optimizer=None, named=False):
     return model
 
 
-def assert_same_training(found, expected, exact_training_metrics=True):
+def assert_same_training(found, expected):
     """Compare two histories, and the weights of their models."""
     assert equal_on_all_ranks(found.model.get_weights())
     for a, b in zip(found.model.get_weights(), expected.model.get_weights(), strict=True):
@@ -46,10 +46,7 @@ def assert_same_training(found, expected, exact_training_metrics=True):
     for name, values in expected.history.items():
         if name == "hits" and BACKEND == "torch":
             continue  # In one process, the validation overwrites this count.
-        if exact_training_metrics or name.startswith("val_"):
-            assert found.history[name] == pytest.approx(values, abs=1e-5), name
-        elif name == "loss":  # The rows that fill up a step count as part of it.
-            assert found.history[name] == pytest.approx(values, rel=0.05)
+        assert found.history[name] == pytest.approx(values, abs=1e-5), name
 
 
 def warned():

@@ -1,37 +1,31 @@
-"""Divide a ``tf.data.Dataset`` by batch. Every rank runs the whole pipeline."""
+"""The parts of ``hvd.fit`` that need TensorFlow: the script's pipelines, and our own."""
 
-from collections.abc import Callable
-from typing import Any
+from collections.abc import Callable, Iterator, Sequence
+from typing import TYPE_CHECKING, Any
 
+import keras
+import numpy as np
 import tensorflow as tf
 
 from hpc_dl.keras.backend import NAME
 from hpc_dl.keras.fitting.arrays import Nested
 
+if TYPE_CHECKING:
+    from hpc_dl.keras.fitting.dealing import Dealt
+
 Dataset = Any
 
 
-def observe_first_batch(data: Dataset, observe: Callable[[list[Any]], None]) -> Dataset:
-    """Pass the arrays of the first batch to a function, whenever training reads it.
-
-    Reading that batch beforehand would change the order of a shuffled dataset.
-    """
-
-    def call(*arrays: Any) -> bool:
-        observe(list(arrays))
-        return True
-
-    def forward(number: Any, batch: Nested) -> Nested:
-        arrays = tf.nest.flatten(batch, expand_composites=True)
-        arrays = [x for x in arrays if x is not None]
-        tf.cond(
-            number == 0,
-            lambda: tf.reshape(tf.numpy_function(call, arrays, tf.bool), []),
-            lambda: tf.constant(True),
-        )
-        return batch
-
-    return data.enumerate().map(forward)
+def shards_of(data: Dataset) -> list[tuple[int, int]]:
+    """Return the arguments of each call of ``shard`` in a pipeline."""
+    shards = []
+    pending = [data]
+    while pending:
+        stage = pending.pop()
+        pending += stage._inputs()
+        if type(stage).__name__ == "_ShardDataset":
+            shards.append((int(stage._num_shards), int(stage._index)))
+    return shards
 
 
 def fill_short_batches(data: Dataset) -> Dataset:
@@ -52,24 +46,94 @@ def fill_short_batches(data: Dataset) -> Dataset:
     return data.scan(0, fill)
 
 
-def share_of_epoch(data: Dataset, count: int, rank: int, size: int) -> Dataset:
-    """Return one batch of each step. A rank that has none in the last step repeats its last one.
+def common_spec(batches: Sequence[Nested], has_fixed_shapes: bool) -> Nested:
+    """Return the signature of batches like these, with any number of rows.
 
-    Starting over instead would reshuffle on some ranks only, and so separate their orders.
+    Args:
+        has_fixed_shapes: Assume, as Keras 3 does, that an axis is fixed if these batches agree.
     """
-    own = data.shard(size, rank % count)
-    steps = -(-count // size)
-    if count > size and len(range(rank, count, size)) < steps:
 
-        def repeat_last(number: Any, batch: Nested) -> Dataset:
-            times = 1 + tf.cast(number == steps - 2, tf.int64)
-            return tf.data.Dataset.from_tensors(batch).repeat(times)
+    def spec_of(*values: Any) -> Any:
+        if values[0] is None:
+            return None
+        first, *others = map(_spec_of_value, values)
+        spec = first.most_specific_common_supertype(others)
+        if not has_fixed_shapes:
+            return _with_shape(spec, [None] * spec.shape.rank)
+        return with_rows(spec, None)
 
-        own = own.enumerate().flat_map(repeat_last)
-        own = own.apply(tf.data.experimental.assert_cardinality(steps))
-    return prefetched(own)
+    return keras.tree.map_structure(spec_of, *batches)
 
 
-def prefetched(data: Dataset) -> Dataset:
-    """Skip the other ranks' batches during the step, and reach the end, which completes a cache."""
-    return data.prefetch(tf.data.AUTOTUNE)
+def _spec_of_value(value: Any) -> Any:
+    if isinstance(value, np.ndarray):
+        return tf.TensorSpec(value.shape, tf.string if value.dtype.kind in "OSU" else value.dtype)
+    return tf.type_spec_from_value(value)
+
+
+def with_rows(spec: Any, rows: int | None) -> Any:
+    """Return the signature of a tensor with another length of its first axis, if it has one."""
+    shape = getattr(spec, "shape", None)
+    return _with_shape(spec, [rows, *shape[1:]]) if shape is not None and shape.rank else spec
+
+
+def _with_shape(spec: Any, shape: list[int | None]) -> Any:
+    if isinstance(spec, tf.RaggedTensorSpec):
+        return tf.RaggedTensorSpec(shape, spec.dtype, spec.ragged_rank, spec.row_splits_dtype)
+    return type(spec)(shape, spec.dtype)
+
+
+class DealtDataset(tf.data.Dataset):
+    """A dataset whose iterators each begin a pass over dealt data.
+
+    ``from_generator`` calls its function on another thread, and only when a batch is wanted. This
+    class begins each pass when Keras creates the iterator, which all ranks do in the same order.
+
+    Args:
+        spec: The signature of the batches.
+        begin: Ends the previous pass, and returns the batches of the next.
+    """
+
+    def __init__(self, share: "Dealt", spec: Nested, begin: Callable[[], Iterator[Nested]]):
+        self.share = share
+        self._begin = begin
+        self._batches: Iterator[Nested] = iter(())
+        self._iterator: Any = None
+        specs = keras.tree.flatten(spec)
+        # `from_generator` cannot yield the None that stands for an optional input.
+        places = [i for i, x in enumerate(specs) if not isinstance(x, tf.NoneTensorSpec | None)]
+
+        def flat_batches() -> Iterator[tuple[Any, ...]]:
+            for leaves in map(keras.tree.flatten, self._batches):
+                yield tuple(leaves[i] for i in places)
+
+        def pack(*tensors: Any) -> Nested:
+            found = dict(zip(places, tensors, strict=True))
+            return keras.tree.pack_sequence_as(spec, list(map(found.get, range(len(specs)))))
+
+        signature = tuple(specs[i] for i in places)
+        flat = tf.data.Dataset.from_generator(flat_batches, output_signature=signature)
+        self._data = flat.map(tf.autograph.experimental.do_not_convert(pack)).prefetch(1)
+        super().__init__(self._data._variant_tensor)
+
+    def __iter__(self) -> Any:
+        self._batches = self._begin()
+        # Deleting an iterator waits for its thread, so that must follow the end of its pass.
+        self._iterator = iter(self._data)
+        return self._iterator
+
+    def release(self) -> None:
+        """Delete the last iterator, whose pass has ended."""
+        self._iterator = None
+
+    def cardinality(self) -> Any:
+        """Return the current number of batches, which Keras 2 reads for each epoch."""
+        return tf.constant(self.share.count() or tf.data.UNKNOWN_CARDINALITY, tf.int64)
+
+    @property
+    def element_spec(self) -> Nested:
+        """The signature of the batches."""
+        return self._data.element_spec
+
+    def _inputs(self) -> list[Dataset]:
+        return [self._data]

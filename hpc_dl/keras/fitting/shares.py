@@ -10,7 +10,7 @@ import os
 import random
 import sys
 import threading
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
@@ -19,10 +19,13 @@ import numpy as np
 
 from hpc_dl.comm.protocol import Array
 from hpc_dl.keras.backend import NAME
-from hpc_dl.keras.fitting.arrays import Nested, Samples
+from hpc_dl.keras.fitting.arrays import Nested, Samples, with_class_weights
+from hpc_dl.keras.fitting.marks import mark_batch, mark_rows, rows_of_rank
 
 #: The kinds of random numbers that a seed is derived for.
-_ORDER, _BATCH, _EPOCH_BEGIN, _EPOCH_END, _VALIDATION = range(5)
+_ORDER, _BATCH, _EPOCH_BEGIN, _EPOCH_END, VALIDATION = range(5)
+#: The number of batches of an endless ``PyDataset``.
+ENDLESS = 2**62
 
 #: Held while the global generators have a temporary seed. On TensorFlow, training and validation
 #: data are read by threads.
@@ -38,9 +41,9 @@ os.register_at_fork(after_in_child=_renew_lock)
 
 
 @contextmanager
-def seeded(*key: int) -> Iterator[None]:
+def seeded(*key: int, with_torch: bool = NAME == "torch") -> Iterator[None]:
     """Seed the global generators of Python, NumPy and torch on CPUs, and then restore them."""
-    torch = sys.modules["torch"].default_generator if NAME == "torch" else None
+    torch = sys.modules["torch"].default_generator if with_torch else None
     with _lock, generators_kept():
         torch_state = None if torch is None else torch.get_state()
         random.seed(str(key))
@@ -92,15 +95,17 @@ class Order:
         self._count = count
         self._per_step = per_step
         self._shuffle = shuffle
+        self._arguments = per_step, shuffle, seed, steps, used
         self._used = used or count
         self._steps_per_pass = -(-self._used // per_step)
         self.steps = min(steps or self._steps_per_pass, self._steps_per_pass)
         self._last: tuple[int, Array] | None = None
         """The number and the permutation of the pass that was read last."""
 
-    def divides_by(self, size: int) -> bool:
-        """Return whether every step has a multiple of ``size`` items."""
-        return self._used % size == 0 and min(self._per_step, self._used) % size == 0
+    def resized(self, count: int) -> "Order":
+        """Return this order for another number of items, unless a pass uses a fixed number."""
+        *_, used = self._arguments
+        return self if used or count == self._count else Order(count, *self._arguments)
 
     def items(self, epoch: int, step: int) -> Array:
         """Return the indices of one step."""
@@ -125,12 +130,18 @@ class Share:
     samples: Samples | None = None
     #: The script's ``PyDataset`` or ``Sequence``, if the batches come from one.
     dataset: Any = None
+    #: Whether the steps are those of one process, and so the same on any number of ranks.
+    is_divided = False
 
     def __len__(self) -> int:
         raise NotImplementedError
 
     def __getitem__(self, step: int) -> Nested:
         raise NotImplementedError
+
+    def start_before(self, epoch: int) -> None:
+        """Set the first epoch. Keras 3 ends the one before it, when it starts."""
+        self.epoch = epoch - 1
 
     def on_epoch_begin(self) -> None:
         """Prepare for an epoch."""
@@ -138,46 +149,52 @@ class Share:
     def on_epoch_end(self) -> None:
         """End an epoch."""
 
+    def skip_pass(self) -> None:
+        """Advance the data as if a pass over it had been read. The replay of a resume calls it."""
+
+    def close(self, error: BaseException | None = None) -> None:
+        """Release what the share holds, at the end of a fit or after its ``error``. Collective."""
+
 
 class RowShare(Share):
-    """An equal part of the rows of each step, filled up with repeated rows if necessary.
+    """This rank's part of the rows of each step.
 
     Args:
-        may_weight: Whether the model accepts sample weights. The repeated rows then get a weight
-            of 0, so that the average gradient is that of one process.
+        size: The number of ranks that share these rows.
     """
 
     samples: Samples
 
-    def __init__(self, samples: Samples, order: Order, rank: int, size: int, may_weight: bool):
+    def __init__(
+        self, samples: Samples, order: Order, rank: int = 0, size: int = 1, is_divided: bool = False
+    ):
         self.samples = samples
+        self.is_divided = is_divided
         self._order = order
         self._rank = rank
         self._size = size
-        self._is_weighted = may_weight and not order.divides_by(size)
 
     def __len__(self) -> int:
         return self._order.steps
 
     def __getitem__(self, step: int) -> Nested:
         rows = self._order.items(self.epoch, step)
-        length = -(-len(rows) // self._size)
-        places = np.arange(self._rank * length, (self._rank + 1) * length)
-        factors = None
-        if self._is_weighted:
-            factors = (places < len(rows)) * (length * self._size / len(rows))
-        return self.samples.batch(rows[places % len(rows)], factors)
+        if self._size == 1:
+            return self.samples.batch(rows)
+        own = self.samples.batch(rows[rows_of_rank(len(rows), self._rank, self._size)])
+        return mark_rows(own, len(rows), is_divided=self.is_divided)
 
 
 class BatchShare(Share):
-    """One batch of each step, from a ``PyDataset`` that all ranks read in the same order.
+    """One batch of each step from a ``PyDataset``, whose length may change between epochs.
 
     Args:
         has_threads: Whether several threads read batches. They share the global generators, which
             therefore cannot be seeded for each batch.
+        fills: Repeat the rows of short batches, because JAX needs one shape on all ranks.
     """
 
-    def __init__(self, dataset: Any, order: Order, rank: int, has_threads: bool):
+    def __init__(self, dataset: Any, order: Order, rank: int, has_threads: bool, fills: bool):
         self.dataset = dataset
         self._order = order
         self._rank = rank
@@ -185,19 +202,19 @@ class BatchShare(Share):
         self._last_calls: dict[int, int] = {}
         """The epoch in which each hook was last called."""
         self._rows = None
-        if NAME == "jax":
+        if fills:
             with seeded(*order.seed):
                 self._rows = len(keras.tree.flatten(dataset[0])[0])
 
     def __len__(self) -> int:
+        self._order = self._order.resized(count_batches(self.dataset) or ENDLESS)
         return self._order.steps
 
     def __getitem__(self, step: int) -> Nested:
         indices = self._order.items(self.epoch, step)
-        # In a short last step, some ranks have the same batch, with random numbers of their own.
         with self._seeded(_BATCH, step, self._rank):
             batch = self.dataset[int(indices[self._rank % len(indices)])]
-        return batch if self._rows is None else _filled(batch, self._rows)
+        return batch if self._rows is None else filled(batch, self._rows)
 
     def on_epoch_begin(self) -> None:
         self._call_once(_EPOCH_BEGIN, getattr(self.dataset, "on_epoch_begin", None))
@@ -216,8 +233,39 @@ class BatchShare(Share):
         return nullcontext() if self._has_threads else seeded(*self._order.seed, self.epoch, *key)
 
 
-def _filled(batch: Nested, rows: int) -> Nested:
-    """Repeat the rows of a short batch, because JAX needs one shape on all ranks."""
+class CommonBatchShare(BatchShare):
+    """This rank's whole batches of a ``PyDataset`` that all ranks read in the same order."""
+
+    def __init__(
+        self,
+        dataset: Any,
+        order: Order,
+        rank: int,
+        has_threads: bool,
+        class_weight: Mapping[int, float] | None,
+    ):
+        super().__init__(dataset, order, rank, has_threads, fills=NAME == "jax")
+        self._class_weight = class_weight
+
+    def __getitem__(self, step: int) -> Nested:
+        batch = as_step_argument(super().__getitem__(step), is_of_keras2(self.dataset))
+        batch = with_class_weights(batch, self._class_weight)
+        return mark_batch(batch, len(self._order.items(self.epoch, step)))
+
+
+def as_step_argument(batch: Nested, is_keras2: bool) -> Nested:
+    """Give a batch from Python the structure in which Keras' adapters pass it to a step."""
+    if is_keras2:
+        batch = keras.utils.pack_x_y_sample_weight(*keras.utils.unpack_x_y_sample_weight(batch))
+    elif isinstance(batch, np.ndarray):
+        batch = (batch,)
+    elif isinstance(batch, list):
+        batch = tuple(batch)
+    return keras.tree.lists_to_tuples(batch) if NAME == "tensorflow" else batch
+
+
+def filled(batch: Nested, rows: int) -> Nested:
+    """Repeat the rows of a batch that has fewer than ``rows``."""
     length = len(keras.tree.flatten(batch)[0])
     if length >= rows:
         return batch
@@ -233,19 +281,20 @@ class ValidationShare(Share):
     Args:
         batches: Returns a batch for its index.
         indices: The indices of this rank's batches.
+        seed: The seed of the batches' random numbers, or None to leave the generators alone.
     """
 
-    def __init__(self, batches: Any, indices: range, is_seeded: bool):
+    def __init__(self, batches: Any, indices: range, seed: int | None):
         self.dataset = batches
         self._indices = indices
-        self._is_seeded = is_seeded
+        self._seed = seed
 
     def __len__(self) -> int:
         return len(self._indices)
 
     def __getitem__(self, step: int) -> Nested:
         index = self._indices[step]
-        with seeded(_VALIDATION, index) if self._is_seeded else nullcontext():
+        with nullcontext() if self._seed is None else seeded(self._seed + VALIDATION, index):
             return self.dataset[index]
 
 
@@ -313,10 +362,40 @@ def worker_options(dataset: Any) -> dict[str, Any]:
     return {name: getattr(dataset, name) for name in names if f"_{name}" in attributes}
 
 
-def for_keras(share: Share, package: Any) -> Any:
-    """Return a share as an argument for the ``fit`` of ``keras`` or ``tf_keras``."""
+def is_py_dataset(data: object) -> bool:
+    """Return whether the data is a ``PyDataset`` of Keras 3, or a ``Sequence`` of Keras 2."""
+    return isinstance(data, keras.utils.PyDataset) or is_of_keras2(data)
+
+
+def is_of_keras2(data: object) -> bool:
+    """Return whether the data is a ``Sequence`` of Keras 2."""
+    package = sys.modules.get("tf_keras")
+    return package is not None and isinstance(data, package.utils.Sequence)
+
+
+def is_pipeline(data: object) -> bool:
+    """Return whether the data is a ``tf.data.Dataset``, without importing TensorFlow."""
+    tf = sys.modules.get("tensorflow")
+    return tf is not None and isinstance(data, tf.data.Dataset)
+
+
+def count_batches(data: Any) -> int | None:
+    """Return the length of the data, or None if it is infinite or unknown."""
+    if is_pipeline(data):
+        count = int(data.cardinality())
+        return count if count >= 0 else None
+    if isinstance(data, keras.utils.PyDataset) and hasattr(type(data), "num_batches"):
+        return None if data.num_batches is None else int(data.num_batches)
+    try:
+        return len(data)
+    except TypeError:
+        return None
+
+
+def as_py_dataset(share: Share, package: Any = keras, **workers: Any) -> Any:
+    """Return an indexed share as an argument for the ``fit`` of ``keras`` or ``tf_keras``."""
     if package is keras:
-        data = _PyDataset(**worker_options(share.dataset))
+        data = _PyDataset(**worker_options(share.dataset) | workers)
     else:
         data = _sequence_class(package)()
     data.share = share
@@ -327,6 +406,6 @@ def for_keras(share: Share, package: Any) -> Any:
 
 
 def share_of(data: object) -> Share | None:
-    """Return the share behind a result of `for_keras`, or None for any other data."""
-    data = getattr(data, "py_dataset", data)
-    return data.share if isinstance(data, _Forwarding) else None
+    """Return the share behind an argument that ``hvd.fit`` has given to Keras, or else None."""
+    share = getattr(getattr(data, "py_dataset", data), "share", None)
+    return share if isinstance(share, Share) else None
