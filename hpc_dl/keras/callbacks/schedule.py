@@ -154,6 +154,9 @@ class LearningRateWarmupCallback(LearningRateScheduleCallback):
     At the fractional epoch ``e``, counted at the end of each batch, the rate is
     ``initial_lr / size * (1 + e * (size - 1) / warmup_epochs)``. With ``steps_per_execution`` above
     1, it changes once per execution.
+
+    It is meant for a batch that grows with the ranks, so ``hvd.fit`` requires an explicit
+    ``global_batch=`` with it.
     """
 
     def __init__(
