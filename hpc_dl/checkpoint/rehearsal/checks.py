@@ -100,8 +100,6 @@ def check_datasets(first: list[Record]) -> Check:
     obstacle = ""
     if unread:
         obstacle = f"the samples at {shortened(unread)} vary, or a worker process cannot read them"
-    elif any(kind == "order" for kind, _ in first[0].warnings):
-        obstacle = "their first batches differ, perhaps only in their augmentation"
     elif not shared and not any(step.data.is_divided for step in first[0].steps):
         obstacle = "no sampler or hvd.fit divides one"
     return Check(DATASET, findings, obstacle)
