@@ -133,6 +133,7 @@ class ResumableFit:
         self._start = partial(FitPosition, number, step, arguments.get("initial_epoch", 0), step)
         self._position = self._start()
         self._folder = identity.fit_folder(Path(directory), number)
+        self._arguments = arguments
         self._share = share_of(arguments.get("x"))
         samples = None if self._share is None else self._share.samples
         self._arrays = identity.array_digest(arguments if samples is None else samples.arguments)
@@ -215,7 +216,7 @@ class ResumableFit:
         """Wrap the hooks of a ``CallbackList``, whose ``fit`` takes its batches from ``source``."""
         self._callbacks, self._position = callbacks, self._start()
         self._source = source
-        self._data = DataPosition(self._model, source, self._replay, self._share)
+        self._data = DataPosition(self._model, source, self._replay, self._share, self._arguments)
         self._losses = BatchLosses()
         self._loss: SupportsFloat | None = None
         self._saved: dict[str, Any] = {}
