@@ -47,7 +47,7 @@ STRATEGIES = (
     "parameter_server:mode=ssp",
     "parameter_server:mode=async",
     "downpour",
-    "async_lock",
+    "async_lock:unchecked=true",
     "hogwild",
 )
 

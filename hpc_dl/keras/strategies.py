@@ -56,7 +56,7 @@ class StrategySteps:
         self._policy = options.compression
         self._on_server = strategy.optimizer is not Place.WORKER
         self.session = StrategySession(strategy, options.compression, options.process_set, "keras")
-        self.session.warn_of_worse_loss(type(getattr(optimizer, "inner_optimizer", optimizer)))
+        self.session.check_optimizer(type(getattr(optimizer, "inner_optimizer", optimizer)))
         self._model: KerasModel | None = None
         self._hooks: Any = None
         """The hooks on the torch parameters, from ``watching`` until the step."""

@@ -3,7 +3,7 @@
 import math
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, ClassVar
 
@@ -34,10 +34,14 @@ class AllReduce(Strategy):
     reduced (Zinkevich et al., "Slow learners are fast", NeurIPS 2009). With either option, ranks
     are weighted by their samples and may take different numbers of steps. Without options, the
     adapters reduce the gradients themselves and no runner is created.
+
+    Adaptive optimizers are refused with ``delayed=1``, unless ``unchecked`` is set.
     """
 
     delayed: int = 0
     weighted: bool = False
+    # Checkpoints store the repr, and adding this option must not restart the strategy.
+    unchecked: bool = field(default=False, repr=False, compare=False)
 
     name: ClassVar[str] = "allreduce"
     summary: ClassVar[str] = "step with the average gradient (delayed=1: that of the previous step)"

@@ -192,7 +192,7 @@ class WeightedAverage:
         """Send some parameters, which is the second phase of ``start``. None counts as zeros."""
         for number, own in zip(numbers, values, strict=True):
             place = self._places[number]
-            if own is None:
+            if own is None or not self._share:  # A mean over no samples may be NaN.
                 place.view[:] = 0
             else:
                 flat.multiply(own, self._share, out=place.view)

@@ -4,7 +4,7 @@ Li et al., "Scaling distributed machine learning with the parameter server", OSD
 """
 
 from abc import abstractmethod
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import ClassVar
 
 from hpc_dl.core.text import plural
@@ -117,11 +117,13 @@ class AsyncLock(_ServerStrategy):
     """Asynchronous servers, to which a worker pushes with probability ``p`` in each step.
 
     Otherwise the worker drops its gradient and pulls the servers' weights, so it never waits for a
-    lock.
+    lock. A ``p`` of 0.5 or less is refused, unless ``unchecked`` is set.
     """
 
     p: float = 0.5
     seed: int = 0
+    # Checkpoints store the repr, and adding this option must not restart the strategy.
+    unchecked: bool = field(default=False, repr=False, compare=False)
 
     name: ClassVar[str] = "async_lock"
     summary: ClassVar[str] = "asynchronous servers that take a gradient with probability p"

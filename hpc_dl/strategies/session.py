@@ -35,6 +35,7 @@ from hpc_dl.strategies.diloco import DiLoCo, SparseLoCo
 from hpc_dl.strategies.flat import AcceleratorModel, Flat, ParameterAccess
 from hpc_dl.strategies.local_sgd import PostLocal, averages_gradients
 from hpc_dl.strategies.migration import migrate
+from hpc_dl.strategies.parameter_server import AsyncLock
 from hpc_dl.strategies.periodic import (
     GLOBAL_WEIGHTS,
     LASTING_KEYS,
@@ -144,18 +145,15 @@ class StrategySession:
         place = f"{servers}{self._layout}"
         return f"{self.strategy} on {comm.size} rank(s), compression {compression}{place}"
 
-    def warn_of_worse_loss(self, optimizer: type) -> None:
-        """Warn if this strategy is known to cost much loss, at this size or with this optimizer."""
+    def check_optimizer(self, optimizer: type) -> None:
+        """Refuse a strategy that is known to lose to one rank alone, and warn of a costly one.
+
+        Raises:
+            OptionError: The strategy loses with this optimizer, and ``unchecked`` is not set.
+        """
         strategy, names = self.strategy, [kind.__name__ for kind in optimizer.__mro__]
-        is_delayed = isinstance(strategy, AllReduce) and strategy.delayed
-        is_worse = strategy.name == "async_lock" or (is_delayed and family_of(names) == "adaptive")
-        if is_worse and not stays_alone(self._group.comm):
-            warn_once(
-                self.rank,
-                f"{strategy} applies stale gradients, with which {names[0]} may reach a worse "
-                "loss than on one rank alone; lower the learning rate and compare, or use "
-                "strategy='diloco'",
-            )
+        if not stays_alone(self._group.comm):
+            _refuse_harmful(strategy, names)
         size = self._group.comm.size
         has_many = isinstance(strategy, DiLoCo | SparseLoCo) and size >= MANY_WORKERS
         has_sgd = isinstance(strategy, SparseLoCo) and size > 1 and family_of(names) == "sgd"
@@ -164,13 +162,13 @@ class StrategySession:
                 self.rank,
                 f"strategy={strategy.name!r} with {names[0]} on {size} workers can end at a much "
                 "higher loss than all-reduce: with its defaults, by over 10% on small models. "
-                "Compare it with compression='int8' and no strategy before a long run",
+                "Compare it with compression='fp8' and no strategy before a long run",
             )
 
     def count_samples(self, number: float) -> None:
         """Set the number of samples behind the gradient, for this and later steps."""
-        if not number > 0:
-            raise OptionError(f"count_samples({number}); valid: a number above 0")
+        if not number >= 0:
+            raise OptionError(f"count_samples({number}); valid: 0 or more")
         self._samples = float(number)
         note_sample_count()
 
@@ -230,7 +228,8 @@ class StrategySession:
 
     def finish_through(self, finish: Callable[[], object]) -> None:
         """Let shutdown call the adapter's ``finish``, which has a loaded state to hand over."""
-        if self._key in self._unfinished:
+        # A state from the middle of a round may be loaded after `finish` has run.
+        if self._key in self._unfinished or not self.finished:
             self._unfinished[self._key] = finish
 
     def restart(self, model: Model) -> "StrategySession":
@@ -652,6 +651,11 @@ class StrategySession:
         return is_running and self.strategy.optimizer is not Place.WORKER
 
     @property
+    def is_elastic(self) -> bool:
+        """Whether ranks may be added to the job, or removed from it."""
+        return self._group.is_elastic
+
+    @property
     def is_started(self) -> bool:
         """Whether the strategy is running, or will resume from a loaded per-rank state."""
         return self._runner is not None or bool(self._loaded)
@@ -732,9 +736,10 @@ class StrategySession:
             self._earlier_steps = int(own["steps"]) + int(own["earlier"])
         if self._group.comm.rank == 0:
             log.warning(
-                "%s. The strategy restarts from %s; updates that were not sent yet are lost",
+                "%s. The strategy restarts from %s; updates that were not sent yet are lost%s",
                 mismatch,
                 "the global model" if "meetings" in own else "the weights of rank 0",
+                ", as is the optimizer state of the servers" if "shards" in own else "",
             )
 
 
@@ -817,6 +822,28 @@ def refuse_sample_counts(number: float) -> NoReturn:
         f"count_samples({number:g}): strategy='allreduce' reduces gradients during backward, "
         "and gives all ranks the same weight; use strategy='allreduce:weighted=true'"
     )
+
+
+def _refuse_harmful(strategy: Strategy, optimizer: Sequence[str]) -> None:
+    """Reject the settings that have lost to one rank alone in ``benchmarks/equal_loss.py``.
+
+    Args:
+        optimizer: The names of the optimizer's class and its base classes.
+    """
+    if isinstance(strategy, AsyncLock) and strategy.p <= 0.5 and not strategy.unchecked:
+        raise OptionError(
+            f"strategy 'async_lock' with p={strategy.p:g} drops at least half of the gradients, "
+            "and reaches a worse loss than one rank alone; use 'parameter_server:mode=async' or "
+            f"'downpour'. To use it anyway, write 'async_lock:p={strategy.p:g},unchecked=true'"
+        )
+    if not isinstance(strategy, AllReduce) or not strategy.delayed or strategy.unchecked:
+        return
+    if family_of(optimizer) == "adaptive":
+        raise OptionError(
+            f"strategy 'allreduce:delayed=1' applies stale gradients, with which {optimizer[0]} "
+            "reaches a worse loss than on one rank alone; use 'allreduce', or 'diloco' on a slow "
+            "network. To use it anyway, write 'allreduce:delayed=1,unchecked=true'"
+        )
 
 
 def check_compression(strategy: Strategy, policy: Policy) -> None:

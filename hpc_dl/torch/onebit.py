@@ -121,6 +121,7 @@ class SharedMomentum(torch.optim.Optimizer, ABC):
         """Perform a single optimization step.
 
         Raises:
+            OptionError: If a parameter gets its first gradient after the warm-up.
             UnsupportedError: If a gradient is complex, or sparse without ``sparse_as_dense``.
         """
         loss = None
@@ -128,6 +129,8 @@ class SharedMomentum(torch.optim.Optimizer, ABC):
             with torch.enable_grad():
                 loss = closure()
         frozen = self.steps >= self.freeze_step
+        if frozen:
+            self._refuse_first_gradients()
         for group in self.param_groups:
             for p in group["params"]:
                 if p.grad is not None:
@@ -196,13 +199,24 @@ class SharedMomentum(torch.optim.Optimizer, ABC):
         direction.masked_fill_(no_deviation, 0)
         return direction
 
+    def _refuse_first_gradients(self) -> None:
+        """Raise if a parameter should start to learn now, when it can no longer get a variance."""
+        for number, group in enumerate(self.param_groups):
+            for position, p in enumerate(group["params"]):
+                if p.grad is not None and not self.state.get(p):
+                    raise OptionError(
+                        f"parameter {position} of group {number}, of shape {tuple(p.shape)}, has "
+                        f"its first gradient in step {self.steps + 1}, but {type(self).__name__} "
+                        "cannot update a parameter that had none in the warm-up. Increase "
+                        f"freeze_step={self.freeze_step}, or give it to another optimizer"
+                    )
+
     def _warn_without_variance(self) -> None:
         without = sum(1 for s in self.state.values() if not s["exp_avg_sq"].any())
-        without += sum(len(g["params"]) for g in self.param_groups) - len(self.state)
         if without:
             log.warning(
-                "%s: %d parameters have had no gradient in the %d steps of the warm-up, and will "
-                "not change from now on; increase freeze_step to train them",
+                "%s: %d parameters have had only zero gradients in the %d steps of the warm-up, "
+                "and will not change from now on; increase freeze_step to train them",
                 type(self).__name__,
                 without,
                 self.freeze_step,

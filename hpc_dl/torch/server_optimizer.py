@@ -21,7 +21,15 @@ ELEMENTWISE_OPTIMIZERS = (
     *(torch.optim.RAdam, torch.optim.Adagrad, torch.optim.Adadelta),
 )
 #: The attributes that wrapping adds to an optimizer.
-_ADDED = ("_strategy_session", "_model", "_given", "_own_step", "_inner_hooks", "step")
+_ADDED = (
+    "_strategy_session",
+    "_model",
+    "_given",
+    "_own_step",
+    "_inner_hooks",
+    "_has_rank_states",
+    "step",
+)
 
 
 class Recipe(NamedTuple):

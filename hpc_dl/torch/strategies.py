@@ -5,7 +5,6 @@
 
 import copy
 import inspect
-import logging
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -20,7 +19,7 @@ from torch.utils.hooks import RemovableHandle
 
 from hpc_dl.checkpoint.saving.snapshot import device_digests
 from hpc_dl.comm import Communicator
-from hpc_dl.comm.base import BaseCommunicator, warn_once
+from hpc_dl.comm.base import BaseCommunicator
 from hpc_dl.comm.protocol import Array, stays_alone
 from hpc_dl.comm.small_collectives import max_over_ranks
 from hpc_dl.compress import Policy, Segment, Unit
@@ -60,8 +59,6 @@ from hpc_dl.torch.sync.chunk_hooks import ChunkHooks, Gradients, can_hook
 from hpc_dl.torch.sync.patches import split_compiled_graphs
 from hpc_dl.torch.sync.synchronizer import synchronizers_of
 from hpc_dl.world import ProcessSet, current
-
-log = logging.getLogger("hpc_dl.strategies")
 
 #: The names of a strategy's global state in the optimizer's state of each parameter.
 _GLOBAL_KEYS = dict(zip((GLOBAL_WEIGHTS, OUTER_MOMENTUM), GLOBAL_STATE_KEYS, strict=True))
@@ -137,7 +134,7 @@ def wrap_with_strategy(
     wrapped._strategy_session = StrategySession(
         strategy, compression, process_set, "torch", saves_global_state=False, layout=layout
     )
-    wrapped._strategy_session.warn_of_worse_loss(kind)
+    wrapped._strategy_session.check_optimizer(kind)
     if sharded_model is not None:
         wrapped._strategy_session.after_finish = partial(_finish_sharded, sharded_model)
     wrapped._model = TorchModel(wrapped, kind, named, strategy.optimizer is not Place.WORKER)
@@ -254,6 +251,8 @@ class _StrategyOptimizer(SharedParamGroups):
     """A resize restarts the strategy, so a ``Checkpointer`` need not read every rank's state."""
     _overflowed = False
     """Whether the gradients of the current step are not finite, and must not be used."""
+    _has_rank_states = False
+    """Whether the script has loaded per-rank state, which is where the servers' state is saved."""
 
     @overload
     def step(self, closure: None = None) -> None: ...
@@ -281,9 +280,10 @@ class _StrategyOptimizer(SharedParamGroups):
                 loss = closure()
         with self._unscaled(self._strategy_session.sends_gradients):
             is_final = self._end_backward() and not self._overflowed
+            self._check_servers_state()
             self._follow_script()
             if not stays_alone(current().comm):
-                self._model.drop_frozen_gradients(self._strategy_session.rank)
+                self._model.drop_frozen_gradients()
             own_step: Callable[[], Any] = keep_compiling(super().step)
             if closure is not None:
                 own_step = partial(_step_after_closure, own_step)
@@ -348,6 +348,28 @@ class _StrategyOptimizer(SharedParamGroups):
                 self._hand_over_loaded_state()
         self._update_model()
         self._hand_over_loaded_state()
+
+    def _check_servers_state(self) -> None:
+        """Refuse to train from a ``state_dict`` that lacks the state which servers had.
+
+        Raises:
+            OptionError: Such a state was loaded, and nothing else restores the servers' state.
+        """
+        loaded = self._model.loaded
+        session = self._strategy_session
+        if loaded is None or not loaded.was_on_servers:
+            return
+        # The servers of an elastic job hand their state to their successors.
+        if session.is_started or session.is_elastic or self._has_rank_states:
+            return
+        is_sgd = type(self._given) is torch.optim.SGD
+        if is_sgd and not any(group["momentum"] for group in self.param_groups):
+            return  # It has no state.
+        raise OptionError(
+            "the loaded optimizer.state_dict() lacks the state that was on the parameter servers, "
+            "such as momentum or Adam's moments; save and restore with a Checkpointer, or load "
+            "only the model to continue with a new optimizer state"
+        )
 
     def _stop_if_replaced(self) -> None:
         """Stop the strategy if the script has loaded another round's state on all ranks."""
@@ -462,12 +484,6 @@ class _StrategyOptimizer(SharedParamGroups):
         if loaded is None:
             return
         session.load_global_state(model.flatten(loaded.entries), is_outdated, loaded.steps)
-        if loaded.was_on_servers and not session.is_started:
-            log.warning(
-                "optimizer.state_dict() does not hold the optimizer state that was on the "
-                "parameter servers, such as Adam's moments, so it was not restored; save with a "
-                "Checkpointer to resume exactly"
-            )
 
     def rank_state(self) -> dict[str, Any]:
         """Return the per-rank state for a checkpoint; the rest is in ``state_dict()``.
@@ -512,6 +528,7 @@ class _StrategyOptimizer(SharedParamGroups):
                 if not has_state and p in state:
                     del state[p]
         session.load_rank_states(states, rank, size)
+        self._has_rank_states = bool(states)
         session.finish_through(self.finish)
         loaded = self._model.loaded
         if states and loaded is not None and not (session.is_started or is_exact):
@@ -595,13 +612,17 @@ class _StrategyOptimizer(SharedParamGroups):
     # --- for scripts that were written for all-reduce ---------------------------------
 
     def synchronize(self) -> None:
-        """Do nothing: gradients stay local to this rank until the step."""
+        """Do nothing under a strategy that steps with this rank's own gradients.
+
+        Raises:
+            OptionError: The strategy steps with other ranks' gradients, which are not known yet.
+        """
         strategy = self._strategy_session.strategy
-        if strategy.travels is Travels.GRADIENT:
-            warn_once(
-                self._strategy_session.rank,
-                f"synchronize() does nothing with {strategy}, which reduces gradients in step(); "
-                "clipping after it applies to each rank's own gradients, not to their average",
+        if strategy.travels is Travels.GRADIENT and not stays_alone(current().comm):
+            raise OptionError(
+                f"synchronize() cannot return averaged gradients under {strategy}, which sends "
+                "them in step(). To clip or read their average, remove strategy=; to clip each "
+                "rank's own gradients, remove synchronize()"
             )
 
     @contextmanager
@@ -773,18 +794,22 @@ class TorchModel(AcceleratorModel, ParameterAccess):
         loaded = self.loaded
         return loaded is not None and loaded.digest is not None and loaded.digest != self.digest()
 
-    def drop_frozen_gradients(self, rank: int) -> None:
+    def drop_frozen_gradients(self) -> None:
         """Keep the optimizer from updating frozen parameters, which no round would average.
 
         They still have a gradient after ``zero_grad(set_to_none=False)``, for example. If one has
         a gradient again in a later step, the script has set it, and expects an update.
+
+        Raises:
+            OptionError: The script has set the gradient of a frozen parameter.
         """
         stale = [p for p in self._frozen if p.grad is not None]
         if stale and self._has_dropped_gradients:
-            warn_once(
-                rank,
-                "a parameter with requires_grad=False was given a gradient, but a strategy never "
-                "updates frozen parameters; call requires_grad_(True) on those that should learn",
+            name = next(name for name, p in self._all if p is stale[0])
+            raise OptionError(
+                f"{name!r} has a gradient but requires_grad=False, and a strategy never updates "
+                "frozen parameters. Keep requires_grad=True through step() if it should learn, or "
+                "leave its gradient None"
             )
         for p in stale:
             p.grad = None

@@ -296,7 +296,11 @@ def test_parameters_without_a_gradient_in_the_warm_up(floor, caplog):
     # Parts of a parameter learn later if there is a floor; one without any gradient does not.
     assert (net[0].weight[:, 0] == 0.5).all() == (floor == 0)
     assert (unused == 1).all()
-    assert "1 parameters have had no gradient in the 2 steps" in caplog.text
+    assert "warm-up" not in caplog.text
+    optimizer.zero_grad()
+    (loss_of(net, x, y) + unused.sum()).backward()
+    with pytest.raises(OptionError, match="freeze_step=2"):
+        optimizer.step()
 
 
 def _embedding(**options):

@@ -279,7 +279,7 @@ def test_a_module_that_mixes_dtypes_trains_with_a_warning(recomputes, dtype, dev
     assert ("cast_inputs=True" in caplog.text) == (hvd.rank() == 0)
 
 
-def test_a_recomputed_backbone_is_told_to_turn_off_its_cache(caplog):
+def test_a_recomputed_backbone_runs_without_its_cache():
     transformers = pytest.importorskip("transformers")
     sizes = {"hidden_size": 4, "intermediate_size": 4, "num_attention_heads": 1}
     config = transformers.LlamaConfig(vocab_size=8, num_hidden_layers=1, **sizes)
@@ -290,15 +290,21 @@ def test_a_recomputed_backbone_is_told_to_turn_off_its_cache(caplog):
             self.backbone = transformers.LlamaModel(config)
 
         def forward(self, **batch):
-            return {"loss": self.backbone(**batch).last_hidden_state.mean()}
+            return {"loss": self.backbone(**batch).last_hidden_state.sin().mean()}
 
-    warn_once.cache_clear()
+    torch.manual_seed(0)
+    plain = Reward()
+    torch.manual_seed(0)
     model = hvd.parallelize(Reward(), activation_checkpointing=True, device="cpu")
-    tokens = torch.ones(2, 3, dtype=torch.long)
-    model(input_ids=tokens, use_cache=False)["loss"].backward()
-    assert "use_cache=False" not in caplog.text
-    model(input_ids=tokens)  # With padding, its backward pass would fail.
-    assert ("use_cache=False" in caplog.text) == (hvd.rank() == 0)
+    tokens = torch.arange(6).view(2, 3)
+    batch = {"input_ids": tokens, "attention_mask": tokens != 5}
+    for each in (plain, model):
+        each(**batch)["loss"].backward()
+    for ours, theirs in zip(model.parameters(), plain.parameters(), strict=True):
+        torch.testing.assert_close(whole(ours.grad), theirs.grad)
+    loss = model(**batch, use_cache=True)["loss"]  # A forward pass alone is correct.
+    with pytest.raises(UnsupportedError, match="use_cache=False"):
+        loss.backward()
 
 
 class Normalized(nn.Module):

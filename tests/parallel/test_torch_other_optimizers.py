@@ -16,9 +16,11 @@ from torch.optim import LBFGS, SGD, Adam
 
 import hpc_dl.torch as hvd
 from hpc_dl.checkpoint import Checkpointer
-from hpc_dl.comm.base import warn_once
 from hpc_dl.core import omissions
 from hpc_dl.errors import HpcDlError, MismatchError, OptionError, UnsupportedError
+from hpc_dl.sync.reducer import DENSE
+from hpc_dl.torch.sync.reduction import allreduce_sparse
+from hpc_dl.world import current
 
 pytestmark = [
     pytest.mark.ranks(2),
@@ -154,15 +156,41 @@ def test_an_unwrapped_second_optimizer_is_named(keeps_first, is_wrapped, has_clo
 
 @several_ranks
 @pytest.mark.parametrize("set_to_none", [True, False])
-def test_sharding_says_when_it_skips_a_zeroed_gradient(set_to_none, caplog):
-    run = Run()
-    optimizer = run.optimizer(sgd, **SHARDED)
-    for step, layers in enumerate((5, 5, 3, 1)):
-        optimizer.zero_grad(set_to_none)
-        run.net[:layers](run.x).sum().backward()
-        optimizer.step()
-        is_said = step >= 2 and not set_to_none and hvd.rank() == 0
-        assert caplog.text.count("set_to_none=False") == is_said
+@pytest.mark.parametrize("has_closure", [False, True])
+@pytest.mark.parametrize("shard", ["optimizer", "gradients"])
+def test_sharding_updates_a_parameter_whose_gradient_was_zeroed(
+    shard, has_closure, set_to_none, device
+):
+    def script(run):
+        optimizer = run.optimizer(partial(sgd, weight_decay=0.1), shard=shard)
+
+        def backward(layers):
+            optimizer.zero_grad(set_to_none)
+            run.net[:layers](run.x).square().mean().backward()
+            clip_grad_norm_(run.net.parameters(), 0.1)
+
+        for step, layers in enumerate((3, 5, 3, 1, 5, 5, 5)):
+            run.net[0].weight.requires_grad_(step < 5)
+            if has_closure:
+                optimizer.step(partial(backward, layers))
+            else:
+                backward(layers)
+                if step == 4:
+                    run.net[2].bias.grad = None
+                optimizer.step()
+
+    assert_like_one_process(script, device)
+
+
+@several_ranks
+def test_a_rank_that_skips_a_sparse_table_sends_no_rows():
+    # It takes no memory, but a dense gradient would take 16 TB.
+    table = nn.Parameter(torch.zeros(()).expand(2**40, 4))
+    rows = torch.sparse_coo_tensor([[7]], torch.ones(1, 4), table.shape, check_invariants=True)
+    own = rows if hvd.rank() == 0 else None
+    total, _ = allreduce_sparse(table, own, hvd.Sum, DENSE, "table", current().group)
+    assert total.indices().tolist() == [[7]]
+    assert total.values().tolist() == [[1] * 4]
 
 
 @several_ranks
@@ -195,13 +223,13 @@ def test_the_data_of_a_sharded_gradient_can_be_scaled_but_not_replaced():
 
 @several_ranks
 @pytest.mark.parametrize("requires_grad", [True, False])
-def test_sharding_says_when_it_skips_a_master_copy(requires_grad, caplog):
-    warn_once.cache_clear()
+def test_sharding_refuses_a_frozen_master_copy(requires_grad):
     master = torch.ones(4, requires_grad=requires_grad)
     optimizer = hvd.DistributedOptimizer(sgd([master]), **SHARDED)
     master.grad = torch.ones(4)
-    optimizer.step()
-    assert ("requires_grad_(True)" in caplog.text) == (not requires_grad and hvd.rank() == 0)
+    with nullcontext() if requires_grad else pytest.raises(UnsupportedError, match="requires_grad"):
+        optimizer.step()
+    assert (master < 1).all() == requires_grad
 
 
 @pytest.mark.parametrize("options", [{}, DILOCO])

@@ -496,7 +496,7 @@ SPLIT_DEPENDENT = {
         for number, name in enumerate(SPLIT_DEPENDENT)
     ],
 )
-def test_a_loss_that_depends_on_the_split_logs_a_warning(name, caplog):
+def test_a_loss_that_depends_on_the_split_is_refused(name, caplog):
     make, loss_fn, arrange, _ = SPLIT_DEPENDENT[name]
     x, target = arrange(*batch(0))
     alone, stage = both(make, x)
@@ -507,9 +507,22 @@ def test_a_loss_that_depends_on_the_split_logs_a_warning(name, caplog):
         total.add_(1)
         return loss_fn(output, target)
 
-    assert not torch.allclose(stage.step(x, target, counting), loss_fn(call(alone, x), target))
-    assert ("depends on the split" in caplog.text) == stage.has_result
+    if name == "sum":  # The script may have divided it by a count, so nothing is proven.
+        assert not torch.allclose(stage.step(x, target, counting), loss_fn(call(alone, x), target))
+        assert ("depends on the split" in caplog.text) == stage.has_result
+    else:
+        with pytest.raises(UnsupportedError, match="depends on the split"):
+            stage.step(x, target, counting)
     assert len(calls) == total == stage.microbatches * stage.has_result
+
+
+def test_a_loss_may_compare_the_samples_within_groups():
+    def loss_fn(y, _):
+        return torch.stack([pair.var(0).mean() for pair in y.split(2)]).mean()
+
+    x, _ = batch(0)
+    alone, stage = both(Stack, x)
+    torch.testing.assert_close(stage.step(x, None, loss_fn), loss_fn(alone(x), None).detach())
 
 
 def test_checking_the_loss_leaves_its_state_unchanged(caplog):
@@ -889,6 +902,24 @@ def test_a_loss_that_needs_what_a_hook_collects_in_another_stage_is_refused():
     collected["terms"] = []
     with pytest.raises(UnsupportedError, match="a forward hook stores it"):
         stage.step(x, None, lambda y, _: y.mean() + sum(collected["terms"]))
+
+
+@pytest.mark.usefixtures("_stages")
+@pytest.mark.parametrize("make", [linears, Stack])
+def test_a_loss_that_needs_what_a_later_hook_collects_is_refused(make):
+    x, _ = batch(0)
+    _, stage = both(make, x)
+    terms = []
+    for layer in getattr(stage.module, "layers", stage.module):
+        layer.register_forward_hook(lambda _, __, y: terms.append(y.square().mean()))
+
+    def loss_fn(y, _):
+        loss = y.mean() + sum(terms)
+        terms.clear()
+        return loss
+
+    with pytest.raises(UnsupportedError, match="a forward hook stores it"):
+        stage.step(x, None, loss_fn)
 
 
 class StoredLoss(StoredPenalty):

@@ -122,7 +122,7 @@ def test_options_that_a_strategy_would_ignore_are_refused():
         ("local_sgd:every=2", True, False),
         ("allreduce:weighted=true", True, False),
         ("post_local", True, False),
-        ("allreduce:delayed=1", False, True),
+        ("allreduce:delayed=1,unchecked=true", False, True),
     ],
 )
 def test_ranks_stay_in_step_when_a_grad_scaler_skips_on_one(spec, fused, clips, device):

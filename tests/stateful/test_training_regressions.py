@@ -93,6 +93,15 @@ def test_a_strategy_rolls_back_to_the_checkpoint_of_another_world_size():
         machine.diverge_and_roll_back()
 
 
+def test_a_round_that_is_restored_after_finish_is_averaged_at_the_end():
+    with training(LOCAL_SGD) as machine:
+        train(machine, 1)
+        machine.save()
+        machine.finish()
+        machine.restore()
+        machine.end_and_resume()
+
+
 def test_a_job_that_has_resumed_in_mid_round_can_end_without_a_step():
     with training(LOCAL_SGD) as machine:
         train(machine, 1)

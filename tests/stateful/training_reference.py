@@ -45,14 +45,19 @@ class OneModel:
     def __init__(self, models: list[Model], options: Options):
         self.models, self.options = models, options
         self.learners = [Learner(models[0], options)]
+        self._zeroed: list[torch.Tensor] = []
 
     def weights(self, rank: int) -> Weights:
         return self.models[0].state_dict()
 
     def zero_grad(self, owner: str, set_to_none: bool) -> None:
-        # A sharded optimizer documents that it always sets the gradients to None.
-        is_sharded = self.options.shard is not None and len(self.models) > 1
-        self.models[0].zero_grad(set_to_none or (is_sharded and owner == "optimizer"))
+        self.models[0].zero_grad(set_to_none)
+        if owner == "optimizer":
+            self._zeroed = [p for p in self.models[0].parameters() if p.grad is not None]
+        elif self.options.shard is not None and len(self.models) > 1:
+            # As documented, only a sharded optimizer's own zero_grad() takes its zeros back.
+            for p in self._zeroed:
+                p.grad = torch.zeros_like(p)
 
     def backward(self, batch: Batch) -> None:
         rows = [batch.rows(rank, self.options) for rank in range(len(self.models))]
@@ -64,6 +69,7 @@ class OneModel:
 
     def step(self) -> None:
         self.learners[0].step()
+        self._zeroed = []
 
     def finish(self) -> None:
         """Give all models the weights, for a later stage that may have replicas."""

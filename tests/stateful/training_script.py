@@ -11,6 +11,7 @@ import torch
 import hpc_dl.torch as hvd
 from hpc_dl.checkpoint import Checkpointer
 from hpc_dl.compress import only
+from hpc_dl.strategies import Travels, make
 
 from . import training_problem as problem
 from .training_problem import Batch, Model, Options
@@ -103,8 +104,10 @@ class Script:
         self._is_synchronized = False
 
     def clip(self, synchronize: bool) -> None:
-        # With gradient strategies, `synchronize` only logs that it does nothing.
-        if synchronize:
+        strategy = self.options.strategy
+        spec = strategy and STRATEGIES[strategy].format(every=self.options.every)
+        # A strategy that sends gradients refuses `synchronize`.
+        if synchronize and not (spec and make(spec).travels is Travels.GRADIENT):
             self.optimizer.synchronize()
             self._is_synchronized = True
         torch.nn.utils.clip_grad_norm_(self.model.parameters(), problem.MAX_NORM)

@@ -136,7 +136,7 @@ def read_description(text: str) -> tuple[Rules, Plans]:
     # A framework adapter, which this package must not import statically.
     optimizer = import_module(known["optimizer"]["adapter"]).optimizers(known["optimizer"])
     unit, whole, dtype = Unit(tuple(segments), end), known["whole"], known["dtype"]
-    return rules, plan_shards(unit, whole, dtype, policy, optimizer, rules.synchronous, SHARDS)
+    return rules, plan_shards(unit, whole, dtype, policy, optimizer, rules, SHARDS)
 
 
 def serve(member: Member) -> None:

@@ -101,6 +101,16 @@ class Rules(NamedTuple):
         """Whether each server step uses one gradient from every worker."""
         return self.max_lead is not None
 
+    @property
+    def staleness_penalty(self) -> int:
+        """The divisor of the learning rate for each step that a gradient has missed.
+
+        Delay cancels the damping of momentum: with a momentum of 0.9, dividing by the staleness
+        alone diverges at rates with which all-reduce converges. Workers that also step locally
+        need no more than that, because their weights already follow their own gradients.
+        """
+        return 4 if self.pull_every == 1 else 1
+
 
 class GradientHeader(NamedTuple):
     """The header that precedes the gradient in the body of a PUSH."""

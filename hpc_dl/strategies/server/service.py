@@ -78,7 +78,7 @@ class ThreadService(Service):
         comm, model = message_communicator(setting.group, name, threads=True), setting.model
         self.plans = plan_shards(
             *(model.unit, model.whole, model.dtype, setting.policy, model.server),
-            rules.synchronous,
+            rules,
             rules.servers,
         )
         self.group = ThreadServers(comm, self.plans)
@@ -141,7 +141,7 @@ class ElasticService(Service):
         model = setting.model
         self.plans = plan_shards(
             *(model.unit, model.whole, model.dtype, setting.policy, model.server),
-            rules.synchronous,
+            rules,
             ELASTIC_SHARDS,
         )
         self._comm, self._rules = elastic_communicator(setting.group), rules
@@ -232,13 +232,13 @@ def plan_shards(
     dtype: Any,
     policy: Policy,
     optimizer: OptimizerFactory,
-    synchronous: bool,
+    rules: Rules,
     shards: int,
 ) -> Plans:
     """Assign the parameters to shards, omitting empty shards."""
     assigned = assign_pieces(split_parameters(unit, whole), range(shards))
     return {
-        shard: ShardPlan(pieces, np.dtype(dtype), policy, optimizer, synchronous)
+        shard: ShardPlan(pieces, np.dtype(dtype), policy, optimizer, rules)
         for shard, pieces in assigned.items()
         if any(piece.stop > piece.start for piece in pieces)
     }

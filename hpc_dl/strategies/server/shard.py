@@ -15,7 +15,7 @@ from hpc_dl.compress import Policy, Segment, Unit
 from hpc_dl.strategies.base import OptimizerFactory, Piece, ServerOptimizer
 from hpc_dl.strategies.codecs import ArrayCodec, DeltaCodec
 from hpc_dl.strategies.messages import EMPTY, Bytes, Message
-from hpc_dl.strategies.server.protocol import GradientHeader, MessageKind, pack, unpack
+from hpc_dl.strategies.server.protocol import GradientHeader, MessageKind, Rules, pack, unpack
 
 
 class ShardPlan(NamedTuple):
@@ -26,8 +26,7 @@ class ShardPlan(NamedTuple):
     policy: Policy
     """The compression policy for gradients and weights."""
     optimizer: OptimizerFactory
-    synchronous: bool
-    """Whether each step uses one gradient from every worker."""
+    rules: Rules
 
     def codec(self, worker: int) -> ArrayCodec:
         """Return the codec of messages between the owner and a worker."""
@@ -54,7 +53,7 @@ class ServerShard:
 
     def __init__(self, plan: ShardPlan, weights: Array, workers: Sequence[int]):
         self._plan = plan
-        self.store = ParameterStore(plan.optimizer(plan.pieces, weights), workers, plan.synchronous)
+        self.store = ParameterStore(plan.optimizer(plan.pieces, weights), workers, plan.rules)
         self.updates = 0
         """Number of updates applied so far."""
         self.replicas: dict[int, int] = {}
@@ -233,7 +232,7 @@ class ParameterStore:
     from every active worker; with bounded staleness, workers may run ahead of it.
     """
 
-    def __init__(self, optimizer: ServerOptimizer, workers: Iterable[int], synchronous: bool):
+    def __init__(self, optimizer: ServerOptimizer, workers: Iterable[int], rules: Rules):
         self.version = 0
         """The number of optimizer steps taken."""
         self.period = 0
@@ -245,7 +244,8 @@ class ParameterStore:
         """Steps of each worker in this period, up to its last gradient."""
         self.last_period_steps: dict[int, int] = {}
         self._optimizer = optimizer
-        self._synchronous = synchronous
+        self._synchronous = rules.synchronous
+        self._staleness_penalty = rules.staleness_penalty
         self._next: dict[int, int] = {}
         """The sequence number of each worker's next gradient. A lower one is a duplicate."""
         self._pending: dict[int, dict[int, GradientPush]] = {}
@@ -314,11 +314,15 @@ class ParameterStore:
     def _step(self, pushes: list[GradientPush]) -> None:
         """Step with the sample-weighted mean gradient, at a rate that decreases with staleness.
 
-        The learning rate is meant for the global batch. An asynchronous gradient gets one worker's
-        fraction of it, since it normally misses one step of each other worker. A staler gradient
-        gets the rate divided by the number of steps that it missed. Zhang et al., "Staleness-aware
-        async-SGD for distributed deep learning", IJCAI 2016.
+        The learning rate is meant for the global batch. An asynchronous gradient gets at most one
+        worker's fraction of it. The rate of a stale gradient is inversely proportional to the
+        number of steps that it missed. Zhang et al., "Staleness-aware async-SGD for distributed
+        deep learning", IJCAI 2016.
         """
+        pushes = [push for push in pushes if push.samples]
+        if not pushes:
+            self.version += 1
+            return
         total = sum(push.samples for push in pushes)
         staleness = sum(push.samples * (self.version - push.version) for push in pushes) / total
         gradient = pushes[0].gradient
@@ -330,7 +334,8 @@ class ParameterStore:
         steps_per_round = 1 if self._synchronous else max(1, len(self.workers))
         known = [push.touched for push in pushes if push.touched is not None]
         touched = np.any(known, axis=0) if len(known) == len(pushes) else None
-        self._optimizer.step(gradient, self._rates, 1 / max(steps_per_round, staleness), touched)
+        scale = 1 / max(steps_per_round, self._staleness_penalty * staleness)
+        self._optimizer.step(gradient, self._rates, scale, touched)
         self.version += 1
 
     def state_dict(self) -> dict[str, Any]:

@@ -91,6 +91,8 @@ class Worker(StrategyRunner):
         self._start_servers()
         rules, before = self._rules, self.traffic()
         gradient = self._model.gradient()
+        if not samples:  # A mean over no samples may be NaN.
+            gradient[:] = 0
         self._gradient = gradient if self._gradient is None else self._gradient + gradient
         del gradient  # so that its memory is free once it has been sent
         self._touched = self._touched | self._model.touched()

@@ -1,6 +1,7 @@
 """The steps of ``hvd.parallelize``, from a model on the ``meta`` device to a trainable part."""
 
 import functools
+import inspect
 import logging
 import os
 from collections.abc import Callable, Mapping, Sequence
@@ -13,7 +14,6 @@ from torch.distributed.fsdp import FSDPModule, MixedPrecisionPolicy
 from torch.distributed.tensor import Shard
 from torch.utils.checkpoint import checkpoint
 
-from hpc_dl.comm.base import warn_once
 from hpc_dl.core.dynamo import inlined
 from hpc_dl.errors import OptionError, UnsupportedError
 from hpc_dl.sync.parameters import ParameterSpec, check_parameters
@@ -47,7 +47,7 @@ from hpc_dl.torch.pipelining.compilation import (
     whole_graph,
 )
 from hpc_dl.torch.pipelining.schedules import find_schedule
-from hpc_dl.world import CallSignature, Mesh, current, rank
+from hpc_dl.world import CallSignature, Mesh, current
 from hpc_dl.world import mesh as make_mesh
 from hpc_dl.world.layout import REMAINING, ModelLimits, check_layout, layouts, limits_of
 
@@ -294,6 +294,9 @@ def distribute(
             )
         for block in blocks:
             block.forward = _recomputed(block.forward)
+        if not _is_transformers(model):  # Otherwise, `ParallelModel` passes the option.
+            for module in filter(_caches_by_default, model.modules()):
+                module.forward = _without_cache(module.forward)
     if compilers and can_compile(split.layout.schedule, compilers):
         _compile(model, blocks, compilers, mesh, settings)
         # Outside the graph as well, so that it sees no DTensor parameters. They cost time in every
@@ -314,6 +317,25 @@ def _is_transformers(model: nn.Module) -> bool:
     return is_transformers_config(getattr(model, "config", None))
 
 
+def _caches_by_default(module: nn.Module) -> bool:
+    """Return whether a module is a Transformers model that may create a key-value cache."""
+    is_model = _is_transformers(module) and hasattr(module, "base_model_prefix")
+    return is_model and "use_cache" in inspect.signature(module.forward).parameters
+
+
+def _without_cache(forward: Callable[..., Any]) -> Callable[..., Any]:
+    """Make ``use_cache=False`` the default of a model's ``forward`` in passes with gradients."""
+    position = list(inspect.signature(forward).parameters).index("use_cache")
+
+    @functools.wraps(forward)
+    def without_cache(*args: Any, **kwargs: Any) -> Any:
+        if torch.is_grad_enabled() and len(args) <= position and kwargs.get("use_cache") is None:
+            kwargs["use_cache"] = False
+        return forward(*args, **kwargs)
+
+    return without_cache
+
+
 @inlined
 def _recomputed(forward: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap ``forward`` rather than its module, so that the names of parameters do not change."""
@@ -322,15 +344,19 @@ def _recomputed(forward: Callable[..., Any]) -> Callable[..., Any]:
     def checkpointed(*args: Any, **kwargs: Any) -> Any:
         if not torch.is_grad_enabled():
             return forward(*args, **kwargs)
-        if kwargs.get("use_cache") and not torch.compiler.is_compiling():
-            warn_once(
-                rank(),
-                "activation_checkpointing=True runs each block again during backward, which "
-                "extends its key-value cache twice, so backward may fail or give wrong gradients. "
-                "Pass use_cache=False where your module calls the Transformers model",
-            )
+        has_cache = not torch.compiler.is_compiling() and kwargs.get("use_cache")
+        has_run = False
 
         def call(*values: Any) -> Any:
+            nonlocal has_run
+            if has_cache:
+                if has_run:
+                    raise UnsupportedError(
+                        "activation_checkpointing=True runs each block again during backward, "
+                        "which would extend its key-value cache twice. Call the Transformers model "
+                        "with use_cache=False and no past_key_values, or remove that option"
+                    )
+                has_run = True
             named = zip(kwargs, values[len(args) :], strict=True)
             return forward(*values[: len(args)], **dict(named))
 

@@ -17,6 +17,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from hpc_dl.errors import UnsupportedError
 from hpc_dl.torch.pipelining.batch_means import BatchMeans
 from hpc_dl.torch.pipelining.construction import rng_rewinder
 from hpc_dl.torch.pipelining.forward_pass import ForwardPass, ForwardTrace, Inputs
@@ -38,14 +39,26 @@ _HOST_BYTES = 2**30
 _TOLERANCE = 1e-3
 _HALF_TOLERANCE = 5e-2
 _AVERAGED = "it is averaged over the micro-batches, as in gradient accumulation"
+_REMEDY = (
+    "To match one process, divide a sum by mask.sum() outside of torch.compile. Compute a loss "
+    "that compares samples, such as a contrastive one, within groups of a fixed size that divides "
+    "a micro-batch, and return the mean of the groups"
+)
+#: The last step in which a different loss is an error. Later, that would lose the work since the
+#: last checkpoint, and a gradient near its minimum may differ by rounding alone.
+_LAST_REFUSED_STEP = 10
 
 
 class _UncheckedError(Exception):
     """Raised, with the reason, if the loss cannot be compared with that of the full batch."""
 
 
+class _DifferentLossError(Exception):
+    """Raised, with the message for the user, if the loss is not that of the full batch."""
+
+
 class LossCheck:
-    """Logs a warning if a pipeline's loss differs from that of one process, or may differ.
+    """Refuses a loss that differs from that of one process, and warns of one that may differ.
 
     If the model returns a scalar, such as its own loss, the check keeps the layers' return values
     instead of the model's output, and also repeats the part of ``forward`` that follows the layers.
@@ -65,6 +78,7 @@ class LossCheck:
         self._device = device
         self._microbatches, self._count, self._storage = microbatches, min(microbatches, 2), device
         self._bytes = 0
+        self._is_starting = True
         self._steps, self._warned = Counter[Any](), set[str]()
         self._kept: dict[int, Any] | None = None
         """The copies for each micro-batch; None in a step without a check."""
@@ -92,6 +106,7 @@ class LossCheck:
         function = getattr(loss_fn, "__wrapped__", getattr(loss_fn, "func", loss_fn))
         key = getattr(function, "__code__", type(function))  # A lambda may be new in every step.
         self._steps[key] += 1
+        self._is_starting = self._steps[key] <= _LAST_REFUSED_STEP
         is_due = _is_power_of_ten(self._steps[key]) and self._count > 1
         self._kept, self._origins = {} if is_due else None, {}
 
@@ -122,7 +137,11 @@ class LossCheck:
     def finish(
         self, trace: ForwardTrace | None, x: Any, target: Any, loss_fn: Loss, has_loss: bool
     ) -> None:
-        """Compare the losses if this step is checked, and leave no side effects."""
+        """Compare the losses if this step is checked, and leave no side effects.
+
+        Raises:
+            UnsupportedError: The loss differs from that of the full batch.
+        """
         kept, self._kept = self._kept, None
         if not kept or not has_loss:
             return
@@ -137,6 +156,8 @@ class LossCheck:
             snapshot = ObjectSnapshot([loss_fn, *modules], children=True, large_bytes=_KEPT_BYTES)
             with self._forward.hooks.muted() if self._forward else nullcontext():
                 self._compare(trace, kept, x, target, loss_fn, snapshot)
+        except _DifferentLossError as error:
+            raise UnsupportedError(str(error)) from None
         except Exception as error:  # also if the device runs out of memory
             reason = f"{type(error).__name__}: {error}".splitlines()[0]
             reason = str(error) if isinstance(error, _UncheckedError) else reason
@@ -218,13 +239,20 @@ class LossCheck:
         error = _norm(a - b for a, b in zip(gradients, expected_gradients, strict=True))
         is_close = error <= tolerance * _norm(expected_gradients) or math.isnan(error)
         if not (is_close and math.isclose(averaged, expected, rel_tol=tolerance, abs_tol=1e-5)):
-            self._warn(
-                "differs",
+            found = (
                 f"the loss or its gradient depends on the split into micro-batches: {count} of "
                 f"them average to {averaged:.6g}, and their concatenation has the loss "
-                f"{expected:.6g}. It is not a mean over samples, or its denominator differs "
-                f"between micro-batches, and {_AVERAGED}. To match one process, divide a sum by "
-                "mask.sum() outside of torch.compile. If you already divide it by the average "
+                f"{expected:.6g}"
+            )
+            # A sum looks the same as one that the script has divided by a constant, which is exact.
+            pairs = zip(gradients, expected_gradients, strict=True)
+            is_sum = _norm(count * a - b for a, b in pairs) <= tolerance * _norm(expected_gradients)
+            is_sum &= math.isclose(count * averaged, expected, rel_tol=tolerance, abs_tol=1e-5)
+            if self._is_starting and not is_sum:
+                raise _DifferentLossError(f"{found}. {_REMEDY}")
+            self._warn(
+                "differs",
+                f"{found}; {_AVERAGED}. {_REMEDY}. If you already divide a sum by the average "
                 "count of the micro-batches, the result is exact and this warning is harmless",
             )
         elif trace:

@@ -140,11 +140,11 @@ class Pipeline:
         ``mesh.data_size``.
 
         In steps 1, 10, 100 and so on, the last stage checks the loss. It compares the average over
-        the micro-batches with the loss of their concatenation, and warns if they differ or cannot
-        be compared. The check waits for the device, and calls ``loss_fn`` a few more times. What
-        those calls change in variables and random number generators is undone, but what they print
-        or log is not. A sum that you divide by the average count of the micro-batches is exact, but
-        still causes the warning.
+        the micro-batches with the loss of their concatenation. A difference in step 1 or 10 is an
+        error, unless the loss is a sum, which is exact if you divide it by the average count of
+        the micro-batches. Any other difference, or a failure to compare, logs a warning. The check
+        waits for the device, and calls ``loss_fn`` a few more times. What those calls change in
+        variables and random number generators is undone, but what they print or log is not.
 
         The load-balancing loss of a mixture of experts is that of the full batch, which costs one
         more forward pass without gradients. A gradient that a layer injects with a custom autograd
@@ -166,7 +166,8 @@ class Pipeline:
         Raises:
             OptionError: the batch cannot be split into equal micro-batches.
             MismatchError: the ranks of the pipeline passed batches of different shapes.
-            UnsupportedError: the loss needs a tensor that the last stage cannot compute.
+            UnsupportedError: the loss needs a tensor that the last stage cannot compute, or it
+                differs from that of the full batch.
         """
         check_target(x, target)
         if scaler is not None:

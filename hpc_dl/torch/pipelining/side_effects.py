@@ -12,7 +12,7 @@ import sysconfig
 import weakref
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from types import CellType, FunctionType, MethodType, SimpleNamespace
 from typing import Any, NamedTuple
@@ -347,6 +347,22 @@ class _Stored(NamedTuple):
         else:
             holder.append(value)
 
+    @contextmanager
+    def lent(self) -> Iterator[None]:
+        """Add the item to its list or dict in this context, without replacing anything."""
+        holder = self.find()
+        if isinstance(holder, list):
+            holder.append(self.value)
+        elif isinstance(holder, dict):
+            holder.setdefault(self.key, self.value)
+        try:
+            yield
+        finally:
+            if isinstance(holder, list):
+                holder[:] = [x for x in holder if x is not self.value]
+            elif isinstance(holder, dict) and holder.get(self.key) is self.value:
+                del holder[self.key]
+
 
 def _metadata(tree: Any) -> str:
     return repr(tree_map(lambda x: (x.shape, x.dtype) if torch.is_tensor(x) else type(x), tree))
@@ -384,6 +400,8 @@ class ForwardHooks:
         """The hooks that only replace values, by the ids of hook and module, and by mode."""
         self._model_state: set[Any] | None = None
         self._probed_late: set[Any] = set()
+        self._missing: list[_Stored] = []
+        """The items that skipped late hooks would have stored, until a loss is tried with them."""
         self._is_muted = False
 
     def _dicts(self) -> Iterator[dict[int, Any]]:
@@ -475,12 +493,26 @@ class ForwardHooks:
             return x.detach().requires_grad_() if is_float else x
 
         with forked_rng(all_tensors(args)[-1].device):
-            if self._probe(hook, module, map_leaves(differentiable, args)):
+            if stored := self._probe(hook, module, map_leaves(differentiable, args)):
+                self._missing += stored
                 log.warning(
                     "pipeline: a forward hook stores a tensor that requires grad, but does not run "
                     "for the layers of earlier stages, so a loss that uses it lacks their terms. "
                     "Return such terms from the layers; for logging, detach the tensor"
                 )
+
+    @contextmanager
+    def showing_missing(self) -> Iterator[None]:
+        """Show the loss placeholders for what late hooks store in other stages, to refuse its use.
+
+        They are removed afterwards, because a script that only logs such items is correct.
+        """
+        missing, self._missing = self._missing, []
+        with ExitStack() as stack:
+            for item in missing:
+                with suppress(LookupError):  # The script has removed the container.
+                    stack.enter_context(item.lent())
+            yield
 
     def _probe(self, hook: Any, module: torch.nn.Module, args: Any) -> list[_Stored] | None:
         """Return the differentiable items that a hook stores; None if it is part of the model."""

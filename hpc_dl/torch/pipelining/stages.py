@@ -144,6 +144,7 @@ class Stages:
         self._groups = groups
         self._device = device
         self._is_global = is_global
+        self._forward = splitter.forward
         means = BatchMeans(device, layout.mesh.data_size, is_global)
         check = LossCheck(model, splitter.forward, means, device, layout.microbatches)
         if splitter.example is not None:
@@ -290,7 +291,10 @@ class Stages:
             self.fsdp.reshard()
             self.ties.after_step()
             self._transfers.finish()
-            self.rank.check.finish(program.trace, x, target, loss_fn, self.refusal is None)
+            try:
+                self.rank.check.finish(program.trace, x, target, loss_fn, self.refusal is None)
+            except UnsupportedError as error:
+                self.refusal = error  # All ranks raise it.
         return sum(losses, torch.zeros(1, device=self._device))
 
     def _compute(self, stage: int, token: torch.Tensor, number: int) -> torch.Tensor:
@@ -327,7 +331,8 @@ class Stages:
                 check.record(number, trace, output)
             means.on_product = self._note_scaler
             try:
-                loss = computed(self._loss_fn(output, self._targets[number]), "loss_fn")
+                with self._forward.hooks.showing_missing() if self._forward else nullcontext():
+                    loss = computed(self._loss_fn(output, self._targets[number]), "loss_fn")
             finally:
                 means.on_product = None
         self.rank.streams.note_use()

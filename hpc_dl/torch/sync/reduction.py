@@ -266,7 +266,9 @@ def allreduce_sparse(
             "sparse_as_dense=True keeps them on the device",
         )
     if grad is None:
-        grad = torch.zeros_like(p)
+        no_rows = torch.empty(1, 0, dtype=torch.int64, device=p.device)
+        no_values = p.new_empty(0, *p.shape[1:])
+        grad = torch.sparse_coo_tensor(no_rows, no_values, p.shape, check_invariants=False)
     grad = (grad if grad.is_sparse else grad.to_sparse(1)).coalesce()
     table, row = p.shape[: grad.sparse_dim()], p.shape[grad.sparse_dim() :]
     values = host_view(grad.values().contiguous().cpu())

@@ -6,7 +6,6 @@ differ only in when gradients are reduced; see ``hpc_dl.torch.zero.reduction``.
 
 import io
 import json
-import logging
 import math
 import weakref
 from collections.abc import Callable, Collection, Iterator, Sequence
@@ -42,7 +41,6 @@ from hpc_dl.torch.zero.weights import ForwardWaits
 from hpc_dl.world.collectives import gather_objects
 from hpc_dl.world.group import JoinedStep
 
-log = logging.getLogger("hpc_dl")
 #: The maximum number of elements in a chunk of ``CachedChunks``. Adam works on six such tensors.
 ELEMENTS = 1 << 18
 
@@ -79,8 +77,8 @@ class ShardedOptimizer(torch.optim.Optimizer):
     _whole_state: State | None = None
     """The state dict that ``consolidate_state_dict`` has gathered."""
     _forward: ForwardWaits | None = None
-    _zeroed: Sequence[torch.Tensor] | None = ()
-    """The parameters that would have zeros as gradients without sharding; None after a warning."""
+    _zeroed: Sequence[torch.Tensor] = ()
+    """The parameters whose gradients ``zero_grad(set_to_none=False)`` has freed in this step."""
 
     @overload
     def step(self, closure: None = None) -> None: ...
@@ -105,8 +103,6 @@ class ShardedOptimizer(torch.optim.Optimizer):
         self._sharded.weights.check_places(self._sharded.names)
         self._sharded.check_groups(self.param_groups)
         self._whole_state = None
-        if closure is None:
-            self._warn_of_skipped()
         is_dropped = getattr(self, "found_inf", False)  # Then a fused optimizer changes nothing.
         self._unscale()
         # The hooks that follow a step must wait for the weights of other ranks.
@@ -129,18 +125,11 @@ class ShardedOptimizer(torch.optim.Optimizer):
             hook(self, (self, closure), {})
         return result
 
-    def _warn_of_skipped(self) -> None:
-        """Warn once if ``zero_grad(set_to_none=False)`` would have changed this step."""
-        for p in self._zeroed or ():
-            if p.grad is None and self._sharded.group.comm.rank == 0:
-                self._zeroed = None
-                log.warning(
-                    "%r has no gradient, so this step skips it: with shard=, zero_grad() removes "
-                    "the gradients despite set_to_none=False. To apply momentum and weight decay "
-                    "to an unused parameter, add 0 * parameter.sum() to the loss",
-                    self._sharded.names[p],
-                )
-                return
+    def _follow_gradients(self) -> None:
+        """Give the shards the gradients that an unsharded optimizer would find in this step."""
+        self._sharded.attach_zeros(self._zeroed)
+        self._sharded.follow_replaced()
+        self._zeroed = ()
 
     def serve_joined(self, gradients: "GradientsOfOthers") -> None:
         """Let this rank keep updating its shards in the other ranks' steps after ``join``."""
@@ -173,7 +162,7 @@ class ShardedOptimizer(torch.optim.Optimizer):
             assert closure is not None
             sharded.use_full_parameters()
             result = closure()
-            sharded.follow_replaced()
+            self._follow_gradients()
             sharded.use_shards()
             return result
 
@@ -182,7 +171,7 @@ class ShardedOptimizer(torch.optim.Optimizer):
             is_settled = closure is None and sharded.agreement.is_settled
             rates.append(np.empty(0) if is_settled else rates_of(self))
             if closure is None:
-                sharded.follow_replaced()
+                self._follow_gradients()
             chunks.restore()  # Hooks run again where the step calls that of a base class.
             sharded.use_shards()
             if may_chunk and sharded.scope is Scope.ELEMENTS:
@@ -244,10 +233,17 @@ class ShardedOptimizer(torch.optim.Optimizer):
         self._sharded.weights.wait()
 
     def zero_grad(self, set_to_none: bool = True) -> None:
-        """Set the gradients to None, regardless of ``set_to_none``."""
-        if self._zeroed is not None:
-            parameters = () if set_to_none else self._sharded.names
-            self._zeroed = [p for p in parameters if p.grad is not None]
+        """Free the gradients.
+
+        Args:
+            set_to_none: If false, the next step updates a parameter that has had a gradient even
+                if it gets no new one, as if that were zero.
+        """
+        if set_to_none:
+            self._zeroed = ()
+        else:
+            earlier = {*self._zeroed}
+            self._zeroed = [p for p in self._sharded.names if p.grad is not None or p in earlier]
         super().zero_grad()
         for shards in self._sharded.shards_by_group():
             for shard in shards:

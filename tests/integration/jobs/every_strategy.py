@@ -33,13 +33,13 @@ class Variant(NamedTuple):
     def tries(self) -> tuple[tuple[int, ...], float]:
         """Return the epochs of each run, and the learning rate of one rank.
 
-        Jobs multiply the rate by the number of ranks where gradients are sent. Asynchronous
-        gradients are stale, so they need a lower rate and more epochs. Their staleness depends on
+        Jobs multiply the rate by the number of ranks where gradients are sent. Servers lower it
+        for stale gradients, which therefore need more epochs. Their staleness depends on
         the load of the machine: the second, longer run is for a first one that learns too little.
         """
         strategy = make(self.strategy)
         stale = strategy.travels is Travels.GRADIENT and not strategy.repeatable
-        lr = 0.02 if stale else 0.03 if strategy.travels is Travels.GRADIENT else 0.1
+        lr = 0.04 if stale else 0.03 if strategy.travels is Travels.GRADIENT else 0.1
         return (9, 18) if stale else (6,) if strategy.repeatable else (6, 12), lr
 
 

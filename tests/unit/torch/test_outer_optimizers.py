@@ -401,21 +401,37 @@ def test_weights_that_are_loaded_after_a_restore_are_kept(strategy, compression,
     on_ranks(2, main)
 
 
-def test_servers_refuse_loaded_weights_and_warn_of_an_incomplete_state(caplog):
+def test_servers_refuse_loaded_weights_and_an_incomplete_state():
     def main(rank):
         net, optimizer = begin("parameter_server")
         train(net, optimizer, range(2), rank)
         optimizer.finish()
         other, again = begin("parameter_server")
         again.load_state_dict(optimizer.state_dict())
-        train(other, again, range(1), rank)
+        with pytest.raises(OptionError, match="restore with a Checkpointer"):
+            train(other, again, range(1), rank)
         again.finish()
         net.load_state_dict(model(seed=4).state_dict())
         with pytest.raises(OptionError, match="wrap a new optimizer"):
             train(net, optimizer, range(1), rank)
 
     on_ranks(2, main)
-    assert "so it was not restored" in caplog.text
+
+
+def test_an_optimizer_without_state_loses_none_on_servers():
+    def main(rank):
+        net, optimizer = begin("parameter_server", "sgd")
+        train(net, optimizer, range(2), rank)
+        optimizer.finish()
+        other, again = begin("parameter_server", "sgd", seed=1)
+        other.load_state_dict(net.state_dict())
+        again.load_state_dict(optimizer.state_dict())
+        for each in ((net, optimizer), (other, again)):
+            train(*each, [2], rank)
+            each[1].finish()
+        torch.testing.assert_close(vector(other), vector(net))
+
+    on_ranks(2, main)
 
 
 def test_frozen_layers_start_from_rank_0_and_unfreezing_keeps_the_momentum():
@@ -450,18 +466,69 @@ def test_post_local_sgd_equals_allreduce_until_it_starts():
 
 
 @pytest.mark.parametrize(
-    ("strategy", "inner", "warns"),
-    [
-        ("allreduce:delayed=1", "adamw", True),
-        ("async_lock", "sgd", True),
-        ("allreduce:delayed=1", "sgd", False),
-        ("diloco", "adamw", False),
-    ],
+    ("strategy", "inner"), [("allreduce:delayed=1", "adamw"), ("async_lock:p=0.5", "sgd")]
 )
-def test_a_strategy_that_loses_to_one_rank_says_so(strategy, inner, warns, caplog):
-    warn_once.cache_clear()
-    on_ranks(2, lambda rank: begin(strategy, inner))
-    assert caplog.text.count("worse loss than on one rank alone") == warns
+def test_a_strategy_that_loses_to_one_rank_is_refused_unless_unchecked(strategy, inner):
+    unchecked = f"{strategy},unchecked=true"
+
+    def main(rank):
+        with pytest.raises(OptionError, match=unchecked):
+            begin(strategy, inner)
+        net, optimizer = begin(unchecked, inner)
+        train(net, optimizer, range(8), rank)
+        optimizer.finish()
+        return vector(net)
+
+    assert torch.equal(*on_ranks(2, main))
+    on_ranks(1, lambda rank: begin(strategy, inner))
+    assert repr(make(unchecked)) == repr(make(strategy))  # A checkpoint is matched by it.
+
+
+@pytest.mark.parametrize("strategy", ["allreduce:weighted=true", "parameter_server"])
+def test_synchronize_is_refused_if_gradients_are_sent_only_in_the_step(strategy):
+    def main(rank):
+        begin("local_sgd")[1].synchronize()
+        with pytest.raises(OptionError, match="remove synchronize"):
+            begin(strategy)[1].synchronize()
+
+    on_ranks(2, main)
+    on_ranks(1, lambda rank: begin(strategy)[1].synchronize())
+
+
+def test_a_gradient_that_is_set_on_a_frozen_parameter_is_refused():
+    def main(rank):
+        net, optimizer = begin("local_sgd")
+        train(net, optimizer, range(1), rank)
+        name, frozen = next(net.named_parameters())
+        frozen.requires_grad_(False)
+        for _ in range(2):  # A gradient that is left from before is no mistake.
+            optimizer.zero_grad(set_to_none=False)
+            optimizer.step()
+        frozen.grad = torch.ones_like(frozen)
+        with pytest.raises(OptionError, match=name):
+            optimizer.step()
+
+    on_ranks(2, main)
+
+
+@pytest.mark.parametrize("strategy", ["allreduce:weighted=true", "parameter_server"])
+def test_the_gradient_of_no_samples_is_ignored(strategy):
+    def main(rank):
+        net, optimizer = begin(strategy, "sgd")
+        for step in range(3):
+            has_samples = rank == 0 and step != 1
+            optimizer.count_samples(8 * has_samples)
+            net.zero_grad()
+            loss = loss_of(net, *batch(10 * step, 8, torch.float64))
+            (loss if has_samples else loss * torch.nan).backward()
+            optimizer.step()
+        optimizer.finish()
+        return vector(net)
+
+    alone = model(torch.float64, seed=0)
+    train(alone, OPTIMIZERS["sgd"](alone), [0, 2], 0)
+    for weights in on_ranks(2, main):
+        torch.testing.assert_close(weights, vector(alone))
 
 
 @pytest.mark.parametrize(
