@@ -75,9 +75,8 @@ class _Strategy(_Base):
                 f"broadcast_buffers=True needs a collective in every step, but with strategy="
                 f"{strategy!r} ranks do not wait for each other; leave one of them out"
             )
-        is_plain = compression in (hvd.Compression.none, None, "none") and make(strategy) == make(
-            None
-        )
+        self._is_allreduce = make(strategy) == make(None)
+        is_plain = compression in (hvd.Compression.none, None, "none") and self._is_allreduce
         self._broadcasts_in_steps = is_plain if broadcast_buffers is None else broadcast_buffers
         self._broadcasts_in_validation = broadcast_buffers is not False
         self._validation_is_starting = False
@@ -263,7 +262,7 @@ class _Strategy(_Base):
         """Inform the optimizers whether this pass is the last one before a reduction."""
         self._passes += 1
         for optimizer in self.optimizers:
-            if optimizer in self._reduced and _has_gradients(optimizer):
+            if self._is_allreduce and optimizer in self._reduced and _has_gradients(optimizer):
                 optimizer.synchronize()  # This pass adds to them, and then the sum is reduced.
             optimizer.set_backward_passes_per_step(self._passes + self._accumulates)
 
