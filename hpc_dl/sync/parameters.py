@@ -45,7 +45,9 @@ def check_parameters(group: Group, parameters: Sequence[ParameterSpec]) -> str:
     Raises:
         MismatchError: On all ranks; names the first parameter that differs, on two ranks.
     """
-    comm, text = group.comm, json.dumps(parameters)
+    comm = group.comm
+    # A generated name may know its parameter's position, which tells the user more.
+    text = json.dumps([(getattr(name, "position", name), *rest) for name, *rest in parameters])
     digest = xxhash.xxh3_64_intdigest(text.encode())
     row = np.array([digest], np.uint64).view(np.int64)
 

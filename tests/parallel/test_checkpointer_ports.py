@@ -1,4 +1,4 @@
-"""A save warns of replicas that differ and of a repeated trial, and errors name the mistake."""
+"""A save warns of a repeated trial, and errors name the mistake."""
 
 import contextlib
 
@@ -37,44 +37,6 @@ def step(model, optimizer):
     x = torch.full((2, 4), 1.0 + hvd.rank()).to(next(model.parameters()).device)
     model(x).square().mean().backward()
     optimizer.step()
-
-
-@pytest.mark.parametrize(
-    "case",
-    ["unwrapped", "synchronous", "wrapped", "no step", "guard", "shard", "strategy", "join", "set"],
-)
-def test_a_module_that_each_rank_trains_alone(case, folder, device):
-    torch.manual_seed(hvd.rank())
-    actor, critic = (torch.nn.Linear(4, 1).to(device) for _ in range(2))
-    statistics = torch.nn.BatchNorm1d(4).to(device)  # Its buffers differ, which is usual.
-    statistics.running_mean += hvd.rank()
-    hvd.broadcast_parameters(actor.state_dict())
-    options = {
-        "guard": {"guard": False},
-        "shard": {"shard": "optimizer"},
-        "strategy": {"strategy": "local_sgd:every=1"},
-    }.get(case, {})
-    first = hvd.DistributedOptimizer(torch.optim.SGD(actor.parameters(), 0.1), **options)
-    second = torch.optim.SGD(critic.parameters(), 0.1)
-    if case == "wrapped":
-        hvd.broadcast_parameters(critic.state_dict())
-        second = hvd.DistributedOptimizer(second)
-    elif case == "join":
-        hvd.join()
-    elif case == "set":
-        hvd.add_process_set([0])
-    with Checkpointer(folder, async_save=case != "synchronous") as checkpoint:
-        checkpoint.track(actor=actor, critic=critic, statistics=statistics, first=first)
-        checkpoint.save()
-        for _ in range(0 if case == "no step" else 2):
-            step(actor, first)
-            step(critic, second)
-            checkpoint.step()
-            checkpoint.save()
-    first.finish()
-    expected = ["the ranks have different parameters in 'critic'"]
-    found = [text.partition(", which")[0] for text in warned("replicas")]
-    assert found == (expected if case in ("unwrapped", "synchronous") else [])
 
 
 def test_an_unseeded_split_is_named():

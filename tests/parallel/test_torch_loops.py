@@ -433,21 +433,3 @@ def test_discarded_gradients_that_stay_in_a_residual_are_named(spec, factor, war
         run.clear(run.a)
         (run.loss(run.a) * factor).backward()
     assert caplog.text.count("cleared without a step") == (warns and hvd.rank() == 0)
-
-
-@pytest.mark.parametrize("options", [None, {}, {"shard": "optimizer"}, {"strategy": "local_sgd"}])
-def test_parameters_of_an_optimizer_that_is_not_wrapped_are_named(options, caplog):
-    warn_once.cache_clear()
-    run = Run(True)
-    first, second = run.optimizers.values()
-    first = hvd.DistributedOptimizer(first, run.nets.named_parameters())
-    if options is not None:
-        second = hvd.DistributedOptimizer(second, **options)
-    for _ in range(10):
-        run.nets.zero_grad()
-        (run.loss(run.a, run.b) * hvd.rank()).backward()
-        first.step()
-        second.step()
-    if options is not None:
-        second.finish()
-    assert caplog.text.count("'1.0.weight'") == (options is None and hvd.rank() == 0)

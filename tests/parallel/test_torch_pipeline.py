@@ -314,17 +314,22 @@ def test_bad_steps_are_refused_on_all_ranks():
     assert stage.step(x, x, loss) > 0
 
 
-def test_clipping_with_the_function_of_torch_warns_once(caplog):
+def test_the_function_of_torch_clips_by_the_norm_of_all_stages():
     size, x = hvd.size(), torch.ones(hvd.size(), WIDTH)
+    torch.manual_seed(0)
     layers = nn.Sequential(*(nn.Linear(WIDTH, WIDTH) for _ in range(size)))
-    stage, other = hvd.pipeline(layers, microbatches=size, example_inputs=x), nn.Linear(WIDTH, 1)
+    alone = copy.deepcopy(layers)
+    stage = hvd.pipeline(layers, microbatches=size, example_inputs=x)
     stage.step(x, x, nn.functional.mse_loss)
-    other(x).sum().backward()
-    nn.utils.clip_grad_norm_(other.parameters(), 0.1)
-    assert "clip_grad_norm_" not in caplog.text
-    for _ in range(2):
-        nn.utils.clip_grad_norm_(stage.parameters(), 0.1)
-    assert caplog.text.count("model.clip_grad_norm_") == (size > 1)
+    nn.functional.mse_loss(alone(x), x).backward()
+    norms = [nn.utils.clip_grad_norm_(model.parameters(), 0.1) for model in (stage, alone)]
+    torch.testing.assert_close(*norms)
+    for name, p in stage.named_parameters():
+        norm = nn.utils.clip_grad_norm_(p, 1.0)  # A single tensor needs no other stage.
+        torch.testing.assert_close(norm, alone.get_parameter(name).grad.norm())
+    if size > 1:
+        with pytest.raises(HpcDlError, match=r"model.clip_grad_norm_\(max_norm\)"):
+            nn.utils.clip_grad_norm_(stage.parameters(), 0.1, norm_type=1)
 
 
 @pytest.mark.parametrize("shard", [None, "gradients"])

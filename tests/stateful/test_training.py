@@ -35,8 +35,6 @@ pytestmark = [
     pytest.mark.filterwarnings("ignore:.*lr_scheduler.step"),
     # Like Horovod, one rank warns of a `synchronize` whose gradients the model has since cleared.
     pytest.mark.filterwarnings("ignore:optimizer.step.. called without"),
-    # A rank that has skipped a pass is warned of clipping, before all ranks refuse the step.
-    pytest.mark.filterwarnings("ignore:the gradient of .* was changed before it was reduced"),
 ]
 
 EXAMPLES, STEPS = 40, 25

@@ -110,8 +110,8 @@ def step_name(step: Step) -> str:
 
 def other_omissions(first: list[Record]) -> list[str]:
     """Return the warnings about a first start that do not concern its resume."""
-    # The checks have some kinds, and the comparison below covers that about replicas.
-    skipped = {"untracked", "replicas", *checks.WARNINGS}
+    # The checks have these kinds.
+    skipped = {"untracked", *checks.WARNINGS}
     warnings = [text for kind, text in first[0].warnings if kind not in skipped]
     if not all(record.steps for record in first):
         return warnings

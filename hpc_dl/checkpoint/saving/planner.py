@@ -120,11 +120,6 @@ class Planner:
         self._job: _JobPlan | None = None
         """On rank 0, the plan for all ranks."""
 
-    def differing(self, flat: Flat) -> set[str]:
-        """Return the paths of the state just planned whose whole tensors differ between ranks."""
-        plan = self._plan
-        return set() if plan is None else flat.tensors.keys() - plan.equal - plan.sharded
-
     def plan(
         self, state: Callable[[], Flat], digest: Callable[[Any], str], ranks: Ranks
     ) -> tuple[WriteAssignment, TensorDivision | None]:

@@ -29,10 +29,6 @@ NEW_DIRECTORY = (
 class WrapsOptimizer(Protocol):
     """The gradient synchronizer of a ``DistributedOptimizer`` for torch."""
 
-    @property
-    def has_replicas(self) -> bool:
-        """Whether all ranks should have the same whole model, and the guard checks that."""
-
     def wrapped_optimizers(self) -> tuple[Any, Any] | None:
         """Return the wrapped optimizer and the original, or None if the former was deleted."""
 

@@ -168,23 +168,6 @@ def _local_parameter(p: Any) -> Any:
     return shard
 
 
-@patch(
-    "torch.nn.utils.clip_grad",
-    replaces=["_get_total_norm"],
-    feature="the warning about clipping only one stage of a pipeline",
-)
-def observe_clipping(module: Any, observer: Callable[[list[torch.Tensor]], None]) -> None:
-    """Show a function the gradients in each call of ``torch.nn.utils.clip_grad_norm_``."""
-    total_norm = module._get_total_norm  # Scripts may have imported clip_grad_norm_ by name.
-
-    def observed(tensors: Any, *args: Any, **kwargs: Any) -> Any:
-        if isinstance(tensors, list) and not torch.compiler.is_compiling():
-            observer(tensors)
-        return total_norm(tensors, *args, **kwargs)
-
-    module._get_total_norm = observed
-
-
 # --- a GradScaler that was not passed to step() -------------------------------------------
 
 

@@ -2,7 +2,7 @@
 
 import torch
 
-from hpc_dl.core.arrays.gpus import DeviceTimer, has_streams
+from hpc_dl.core.arrays.gpus import DeviceTimer
 from hpc_dl.core.step_clock import clock
 
 
@@ -13,8 +13,8 @@ class DeviceClock:
     """
 
     def __init__(self, device: torch.device):
-        """Time the work on ``device``; on the CPU, the host's times need no correction."""
-        self._timers = (DeviceTimer(device), DeviceTimer(device)) if has_streams(device) else None
+        """Time the work on ``device``, which must have streams."""
+        self._timers = DeviceTimer(device), DeviceTimer(device)
         """One timer runs from the start of a step to the end of backward, the other while the
         device is idle because the host waits for other ranks."""
         self._idle = 0.0
@@ -25,21 +25,18 @@ class DeviceClock:
         Args:
             seconds: The time since the last reduction, as measured on the host.
         """
-        if self._timers is not None:
-            self._timers[0].stop((clock.times().steps, seconds))
-            clock.wait_for_device, clock.idle_timer = self._wait, None
+        self._timers[0].stop((clock.times().steps, seconds))
+        clock.wait_for_device, clock.idle_timer = self._wait, None
 
     def end_reduction(self) -> None:
         """Report that the host has enqueued the reduction, or waited for it."""
-        if self._timers is not None:
-            step, clock.idle_timer = self._timers
-            step.start()
-            self._report(*self._timers)
+        step, clock.idle_timer = self._timers
+        step.start()
+        self._report(*self._timers)
 
     def _wait(self) -> None:
-        if self._timers is not None:
-            self._timers[0].wait()
-            self._report(*self._timers)
+        self._timers[0].wait()
+        self._report(*self._timers)
 
     def _report(self, step: DeviceTimer, idle: DeviceTimer) -> None:
         for on_device, (number, on_host) in step.completed():

@@ -16,13 +16,14 @@ Other loops take the remaining transitions:
 |                                 |                   | PASS_REDUCED                             |
 |                                 | LATE_BACKWARD     | LATE                                     |
 | ``synchronize()`` or ``step()`` | any               | SYNCHRONIZED                             |
-| a scaler or pipeline does that  | any               | AUTO_SYNCHRONIZED                        |
+| a scaler or clipping does that  | any               | AUTO_SYNCHRONIZED                        |
 | the weights have been updated   | both synchronized | IDLE                                     |
 | ``zero_grad()``                 | any               | IDLE                                     |
 
 Only the methods of ``Step`` change the phase, and none of them communicates.
 """
 
+import weakref
 from collections.abc import Iterable
 from enum import Enum, auto
 
@@ -54,7 +55,7 @@ class Phase(Enum):
     SYNCHRONIZED = auto()
     """The gradients are final, and only the update remains."""
     AUTO_SYNCHRONIZED = auto()
-    """A ``GradScaler`` or a pipeline has made the gradients final, which the script cannot know."""
+    """A ``GradScaler`` or clipping has made the gradients final, which the script cannot know."""
 
 
 IN_BACKWARD = (Phase.BACKWARD, Phase.LATE_BACKWARD)
@@ -199,6 +200,29 @@ class LateGradients:
         if p in self.local:
             added = self.local[p] + added
         self.local[p] = added
+
+
+class SeenGradients:
+    """Remembers gradients without keeping them alive, to tell whether the script changes them."""
+
+    def __init__(self, parameters: Iterable[torch.Tensor] = ()):
+        self._seen = [
+            (p, weakref.ref(p.grad), p.grad._version) for p in parameters if p.grad is not None
+        ]
+
+    def __bool__(self) -> bool:
+        return bool(self._seen)
+
+    def are_changed(self) -> bool:
+        """Return whether any gradient has been modified, replaced or cleared."""
+        return any(
+            p.grad is None or p.grad is not seen() or p.grad._version != version
+            for p, seen, version in self._seen
+        )
+
+    def are_kept(self) -> bool:
+        """Return whether any gradient is still in its ``p.grad``."""
+        return any(p.grad is not None and p.grad is seen() for p, seen, _ in self._seen)
 
 
 def _versions(parameters: list[torch.Tensor]) -> _Versions:

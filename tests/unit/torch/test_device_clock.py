@@ -54,7 +54,3 @@ def test_what_the_gpu_still_computes_is_no_reduction(monkeypatch: pytest.MonkeyP
         gpu.done = gpu.now if step == 3 else 0.0
         timer.end_reduction()
     assert moved == [2.0]
-    on_host = DeviceClock(torch.device("cpu"))
-    on_host.end_backward(1.0)
-    on_host.end_reduction()
-    assert moved == [2.0]

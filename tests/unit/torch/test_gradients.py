@@ -488,7 +488,8 @@ def test_gradients_that_were_changed_before_their_reduction_are_an_error(first):
             b.sum().backward()
             if step < first:
                 optimizer.step()
-        clip_grad_norm_([a, b], 0.1)
+        for p in (a, b):
+            p.grad.clamp_(max=0.1)
         with pytest.raises(HpcDlError, match=r"several calls of backward\(\).*synchron"):
             optimizer.step()
 
