@@ -19,6 +19,9 @@ bench-objects: .venv/stamp-all  ## time of a signed hvd.broadcast_object of 100 
 bench-host: mock-gpus  ## host time, kernel launches and memory on mock GPUs, against DDP
 	MOCK_GPU_COMPUTE=0 $(ON_MOCK_GPUS) benchmarks/host.py
 
+bench-statistics: mock-gpus  ## host time of ResNet-50 with its batch norm statistics, against DDP
+	MOCK_GPU_COMPUTE=0 $(ON_MOCK_GPUS) benchmarks/batch_norm.py
+
 bench-startup: .venv/stamp-all  ## time from command to exit of a three-step script, against torchrun
 	$(PYTHON) benchmarks/startup.py
 

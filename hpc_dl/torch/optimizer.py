@@ -43,10 +43,12 @@ from hpc_dl.torch.parameters import (
     before_inner_steps,
     check_methods,
     count_microbatches,
+    name_by_position,
     name_parameters,
     with_mixins,
 )
 from hpc_dl.torch.patches import keep_compiling
+from hpc_dl.torch.sync.replicas import identify_parameters, note_wrapped
 from hpc_dl.torch.sync.synchronizer import GradientSynchronizer, synchronizers_of
 from hpc_dl.world import ProcessSet, global_process_set
 
@@ -57,8 +59,6 @@ if TYPE_CHECKING:
     from hpc_dl.torch.zero import ShardedOptimizer
 
 log = logging.getLogger("hpc_dl")
-#: The optimizers that have a strategy, under which the ranks' weights differ between rounds.
-_with_strategy = weakref.WeakSet[torch.optim.Optimizer]()
 
 
 def DistributedOptimizer(  # noqa: N802  (Horovod's name)
@@ -82,7 +82,9 @@ def DistributedOptimizer(  # noqa: N802  (Horovod's name)
     parameters, hyperparameters and state with ``optimizer`` and is an instance of the same class,
     so learning rate schedulers accept it. Collective: every rank must call it.
 
-    Step, load and track the result, not ``optimizer``. Save it with ``state_dict()``, because it
+    Each step also gives all ranks the batch normalization statistics of the first, as DDP does.
+
+    Step and track the result, not ``optimizer``. Save it with ``state_dict()``, because it
     cannot be pickled, and deep-copy it only together with its model.
 
     ``step`` takes no argument other than a closure. The gradients are reduced after each call of
@@ -103,8 +105,8 @@ def DistributedOptimizer(  # noqa: N802  (Horovod's name)
             gradients are summed locally before one reduction. Each further pass is reduced too,
             but is an error with ``shard``, pipelines, ``Sum``, ``Min``, ``Max``, ``Product``,
             ``signsgd``, ``dgc``, ``demo``, the 1-bit optimizers, or after a rank has joined. In a
-            step with fewer passes, call ``synchronize()`` before clipping. A ``GradScaler`` does so
-            itself, except in a pipeline.
+            step with fewer passes, call ``synchronize()`` before you change the gradients. torch's
+            clipping functions do so themselves, and so does a ``GradScaler`` outside a pipeline.
         op: ``Average``, ``Sum``, ``Min``, ``Max`` or ``Product`` of the gradients, or ``Adasum`` of
             the updates.
         gradient_predivide_factor: With ``Average``, divide by this factor before the sum, and by
@@ -117,6 +119,7 @@ def DistributedOptimizer(  # noqa: N802  (Horovod's name)
             instead of gathering their rows. ``SparseAdam`` always gets sparse gradients.
         process_set: The ranks to reduce across.
         guard: Check after the first steps, and then periodically, that the replicas are identical.
+            With False, each rank also keeps its own normalization statistics.
         strategy: How the replicas are synchronized: a spec such as ``"local_sgd:every=8"``, a
             mapping, or an object from ``hpc_dl.strategies``. The default is to all-reduce the
             gradients. With any other, call ``optimizer.finish()`` on all ranks after the last step
@@ -144,8 +147,7 @@ def DistributedOptimizer(  # noqa: N802  (Horovod's name)
     if num_groups:
         warnings.warn("num_groups is now called groups", DeprecationWarning, stacklevel=2)
         groups = num_groups if groups is None else groups
-    of_model = None if named_parameters is None else list(named_parameters)
-    named = name_parameters(optimizer, of_model)
+    named = name_parameters(optimizer, named_parameters)
     if any(hasattr(p, "device_mesh") for _, p in named):
         from hpc_dl.torch.parallel.workers import find_workers
 
@@ -162,6 +164,7 @@ def DistributedOptimizer(  # noqa: N802  (Horovod's name)
             options_given = [name for name in given if given[name]]
             return cast("WrappedOptimizer", workers.wrap(optimizer, named, options_given))
     _check_plain(named, process_set)
+    identify_parameters(named)
     compressor = parse_gradient_compression(compression)
     options = gradient_options(
         op,
@@ -175,7 +178,7 @@ def DistributedOptimizer(  # noqa: N802  (Horovod's name)
     if strategy is not None:
         with_strategy = _apply_strategy(optimizer, named, options, strategy, shard)
         if with_strategy is not None:
-            _with_strategy.add(with_strategy)
+            note_wrapped(with_strategy, None)
             return with_strategy
     if (one_bit := as_one_bit(optimizer)) is not None:
         check_shared_momentum(
@@ -205,29 +208,12 @@ def DistributedOptimizer(  # noqa: N802  (Horovod's name)
         wrapped._sharded = sharded
     passes = backward_passes_per_step * count_microbatches(named)
     wrapped._synchronizer = GradientSynchronizer(wrapped, named, options, passes, sharded)
-    unwrapped = None
-    if of_model is not None and len(of_model) > len(named):
-        own = {id(p) for _, p in named}
-        others = _unwrapped((name, p) for name, p in of_model if id(p) not in own)
-        unwrapped = partial(_unwrapped, others)
-    wrapped._synchronizer.start(unwrapped)
+    wrapped._synchronizer.start()
     if sharded is not None:
         wrapped.serve_joined(wrapped._synchronizer)
     wrapped._share_momentum()
     before_inner_steps(wrapped, partial(_before_inner_step, weakref.ref(wrapped)))
     return wrapped
-
-
-def _unwrapped(named: Iterable[tuple[str, torch.Tensor]]) -> NamedParameters:
-    """Return the trainable parameters that belong to no wrapped optimizer."""
-    # Subclasses such as DTensors and lazy parameters have no values that ranks could compare.
-    plain = [(name, p) for name, p in named if type(p) is torch.nn.Parameter and not p.is_meta]
-    trained: NamedParameters = [
-        (n, p) for n, p in plain if p.requires_grad and p.layout is torch.strided
-    ]
-    owned = {id(p) for x in synchronizers_of(trained) for _, p in x.named}
-    owned.update(id(p) for x in _with_strategy for group in x.param_groups for p in group["params"])
-    return [(name, p) for name, p in trained if id(p) not in owned]
 
 
 def _before_inner_step(reference: "weakref.ref[_Distributed]", *_: Any) -> None:
@@ -244,6 +230,7 @@ def _before_inner_step(reference: "weakref.ref[_Distributed]", *_: Any) -> None:
         if synchronizer.has_gradients():
             optimizer._synchronize(in_step=True)
         if synchronizer.is_synchronized:
+            synchronizer.share_statistics()
             synchronizer.after_optimizer_step()
 
 
@@ -305,9 +292,14 @@ class _Distributed(SharedParamGroups):
         if closure is not None:
             synchronizer.claim_for_step(recomputes=True)
             closure = self._with_reduction(keep_compiling(closure))
-        elif synchronizer.step_must_synchronize():
-            self._synchronize(in_step=True)
+        else:
+            if synchronizer.step_must_synchronize():
+                self._synchronize(in_step=True)
+            # After the update, this would wait behind the all-gather of ZeRO.
+            synchronizer.share_statistics()
         result: LossT | None = synchronizer.take_step(lambda: own_step(closure))
+        if closure is not None:
+            synchronizer.share_statistics()
         self._notify_schedules()
         synchronizer.after_optimizer_step()
         return result
@@ -319,7 +311,8 @@ class _Distributed(SharedParamGroups):
         def reduced() -> Any:
             with torch.enable_grad():
                 loss = closure()
-            self._synchronize(in_step=True)
+            if not self._synchronizer.keeps_automatic_reduction():
+                self._synchronize(in_step=True)
             # An optimizer that branches on the loss must take the same branch on all ranks.
             if self._synchronizer.combines and isinstance(loss, torch.Tensor):
                 return combine(loss.detach())
@@ -381,7 +374,10 @@ class _Distributed(SharedParamGroups):
         super().add_param_group(param_group)
         number = len(self.param_groups) - 1
         parameters = self.param_groups[number]["params"]
-        named = [(f"group{number}.{i}", p) for i, p in enumerate(parameters)]
+        named: NamedParameters = [
+            (name_by_position(f"group{number}.{i}", number, i, p), p)
+            for i, p in enumerate(parameters)
+        ]
         self._synchronizer.add_parameters(named)
 
     def _check_momentum(self, momentum: float) -> None:

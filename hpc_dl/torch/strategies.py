@@ -57,6 +57,7 @@ from hpc_dl.torch.patches import is_read_by_scaler, keep_compiling, with_attribu
 from hpc_dl.torch.server_optimizer import ELEMENTWISE_OPTIMIZERS, Recipe, ShardOptimizer
 from hpc_dl.torch.sync.chunk_hooks import ChunkHooks, Gradients, can_hook
 from hpc_dl.torch.sync.patches import split_compiled_graphs
+from hpc_dl.torch.sync.replicas import normalization_layers
 from hpc_dl.torch.sync.synchronizer import synchronizers_of
 from hpc_dl.world import ProcessSet, current
 
@@ -319,8 +320,9 @@ class _StrategyOptimizer(SharedParamGroups):
         step has followed the last round, ``finish()`` gives all ranks the weights of rank 0.
 
         Args:
-            model: Also average the batch normalization statistics of this model, which an optimizer
-                cannot see. Pass it on all ranks or on none.
+            model: The model whose normalization statistics are averaged. By default, that is the
+                one that was broadcast, or whose layers' weights this optimizer has. Pass it on all
+                ranks or on none.
 
         Returns:
             The ranks that were lost in this period, mapped to the steps that each had taken.
@@ -331,9 +333,11 @@ class _StrategyOptimizer(SharedParamGroups):
         else:
             self._hand_over_loaded_state()
         session = self._strategy_session
-        if model is None or session.after_finish is not None:  # A sharded worker knows its model.
+        if session.after_finish is not None:  # A sharded worker knows its model.
             return session.finish(self._model)
-        session.after_finish = partial(_average_statistics, model.modules())
+        layers = normalization_layers(self._model.named).values()
+        modules = layers if model is None else model.modules()
+        session.after_finish = partial(_average_statistics, modules)
         try:
             return session.finish(self._model)
         finally:

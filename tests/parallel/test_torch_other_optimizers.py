@@ -232,14 +232,37 @@ def test_sharding_refuses_a_frozen_master_copy(requires_grad):
     assert (master < 1).all() == requires_grad
 
 
-@pytest.mark.parametrize("options", [{}, DILOCO])
-def test_loading_into_the_optimizer_from_before_wrapping_warns(options, caplog):
-    given = Adam(Run().net.parameters())
-    wrapped = hvd.DistributedOptimizer(given, **options)
-    wrapped.load_state_dict(wrapped.state_dict())
-    assert "load_state_dict()" not in caplog.text
-    given.load_state_dict(given.state_dict())
-    assert "load_state_dict()" in caplog.text
+@pytest.mark.parametrize("options", [{}, SHARDED, {"strategy": "allreduce:weighted=true"}])
+def test_a_state_may_be_loaded_into_the_optimizer_from_before_wrapping(options):
+    earlier = Run(is_control=True)
+    adam = Adam(earlier.net.parameters(), lr=0.1)
+    earlier.train(adam)
+
+    def script(run):
+        given = Adam(run.net.parameters(), lr=1.0)
+        optimizer = given if run.is_control else hvd.DistributedOptimizer(given, **options)
+        given.load_state_dict(copy.deepcopy(adam.state_dict()))
+        given.param_groups[0]["lr"] /= 2  # as a scheduler of that optimizer does
+        run.train(optimizer)
+        if not run.is_control:
+            optimizer.finish()
+
+    assert_like_one_process(script)
+
+
+def test_an_optimizer_outlives_its_wrapper_and_can_be_copied():
+    run = Run()
+    given = Forwarding(run.net.parameters())
+    wrapped = hvd.DistributedOptimizer(given)
+    saved = given.state_dict()
+    saved["param_groups"][0]["lr"] = 7
+    copied = copy.deepcopy(given)
+    copied.load_state_dict(saved)
+    assert (copied.param_groups[0]["lr"], wrapped.param_groups[0]["lr"]) == (7, 0.1)
+    del wrapped
+    gc.collect()
+    given.load_state_dict(saved)
+    assert given.param_groups[0]["lr"] == 7
 
 
 @pytest.mark.parametrize(
@@ -691,9 +714,9 @@ def test_a_rank_on_an_accelerator_notices_by_itself_that_it_has_not_clipped(devi
         optimizer.zero_grad()
         if (step, hvd.rank()) != (2, 1):
             run.backward()
-        # Unlike CUDA's, the simulator's foreach kernels leave the version counters as they are.
-        clip_grad_norm_(run.net.parameters(), 1e-3, foreach=False)
         try:
+            # Unlike CUDA's, the simulator's foreach kernels leave the version counters as they are.
+            clip_grad_norm_(run.net.parameters(), 1e-3, foreach=False)
             optimizer.step()
         except HpcDlError as error:
             raised = "skipped backward()" in str(error)
@@ -736,12 +759,3 @@ def test_a_full_backward_pass_in_validation_names_the_remedy():
     with pytest.raises(MismatchError) as raised:
         hvd.allreduce(torch.ones(1), name="metric") if hvd.rank() else run.backward()
     assert hvd.rank() or "backward(inputs=" in "".join(raised.value.__notes__)
-
-
-def test_broadcast_buffers_give_the_validation_of_the_saved_model():
-    run = Run()
-    run.net.insert(1, nn.BatchNorm1d(4, dtype=torch.float64))
-    run.train(run.optimizer(sgd))
-    saved = hvd.broadcast_object(copy.deepcopy(run.net)).eval()
-    hvd.broadcast_parameters(run.net.named_buffers(), root_rank=0)
-    assert torch.equal(run.net.eval()(run.x), saved(run.x))

@@ -1,10 +1,8 @@
 """The `Pipeline` object that scripts train, evaluate and save, and its process group."""
 
-import logging
 import math
 import os
 import time
-import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
@@ -53,7 +51,6 @@ from hpc_dl.torch.pipelining.outputs import computed, join
 from hpc_dl.torch.pipelining.patches import (
     find_scalers,
     guard_save_pretrained,
-    observe_clipping,
     share_overflows,
     shares_overflows,
 )
@@ -61,17 +58,16 @@ from hpc_dl.torch.pipelining.shards import local, squared_norm
 from hpc_dl.torch.pipelining.side_effects import ObjectSnapshot
 from hpc_dl.torch.pipelining.stages import Program, Splitter, Stages, own_loss, weighted
 from hpc_dl.torch.pipelining.transfers import Groups
+from hpc_dl.torch.sync.clipping import divided_pipelines, reduce_local_gradients
+from hpc_dl.torch.sync.patches import reduce_before_clipping
 from hpc_dl.torch.sync.synchronizer import GradientSynchronizer
 from hpc_dl.world import Mesh, allgather_object, broadcast_object, current
 
-log = logging.getLogger("hpc_dl")
 _EQUALLY_OFTEN = (
     "All ranks must call step() and evaluate() equally often: give a ShardedSampler "
     "remainder='drop' or 'pad', or pass an empty batch on a rank that has no more. "
     "evaluate(loader) takes any number of batches on each rank"
 )
-#: The pipelines of several ranks that have not yet warned of torch's ``clip_grad_norm_``.
-_unwarned: "weakref.WeakSet[Pipeline]" = weakref.WeakSet()
 
 
 class Pipeline:
@@ -120,8 +116,8 @@ class Pipeline:
                     setattr(p, NAME_IN_MODEL, weight.names[0])
         self._is_sharded = any(is_dtensor(p) for _, p, _ in self._trainable)
         if self.mesh.pipeline_size > 1:
-            _unwarned.add(self)
-            observe_clipping.install(_warn_of_clipping)
+            divided_pipelines.add(self)
+            reduce_before_clipping.install()
 
     # --- training and evaluation ----------------------------------------------------------
 
@@ -397,6 +393,7 @@ class Pipeline:
         """
         if self._layout.schedule.stages_per_rank != 1:
             self._finish_reductions()
+        reduce_local_gradients(self.parameters())  # The step may have had too few passes.
         gradients = [p.grad for p in self.parameters() if p.grad is not None]
         squares = squared_norm(gradients, self._device)
         if self.mesh.pipeline_size > 1:
@@ -521,18 +518,6 @@ class Pipeline:
 
 def _is_padding_free(batch: Batch) -> bool:
     return "input_ids" in batch and why_indivisible(batch) is not None
-
-
-def _warn_of_clipping(gradients: list[torch.Tensor]) -> None:
-    """Warn once if torch's ``clip_grad_norm_`` is called with the gradients of a pipeline."""
-    for pipeline in list(_unwarned):
-        if not {id(p.grad) for p in pipeline.parameters()}.isdisjoint(map(id, gradients)):
-            _unwarned.discard(pipeline)
-            log.warning(
-                "torch.nn.utils.clip_grad_norm_ sees only this rank's stages of the pipeline, so "
-                "each rank clips by a different norm than one process would. Call "
-                "model.clip_grad_norm_(max_norm) of the pipeline instead"
-            )
 
 
 # --- the process group --------------------------------------------------------------------
