@@ -459,8 +459,7 @@ class OptimizerWrapper:
     @property
     def _sums_rows(self) -> bool:
         """Whether an option needs sparse gradients as dense ones, which sums repeated rows."""
-        has_option = self.strategy_steps is not None or self._sharded is not None
-        return has_option or self._passes.number > 1
+        return self.strategy_steps is not None or self._sharded is not None
 
     def accumulate(
         self,

@@ -131,11 +131,14 @@ def test_the_remedies_for_a_mask_give_the_update_of_one_process():
     assert not warned()
 
 
-def test_repeated_rows_are_named_exactly_if_they_change_the_update():
+@pytest.mark.parametrize("shard", [None, pytest.param("optimizer", marks=without_jax)])
+def test_repeated_rows_are_named_exactly_if_they_change_the_update(shard):
     rmsprop = keras.optimizers.RMSprop
     plain = train_tagger(tokens(), rmsprop())
-    found = train_tagger(own(tokens()), hvd.DistributedOptimizer(rmsprop()))
-    assert ("sparse_as_dense=True" in warned()) == (furthest(found, plain) > 1e-5)
+    found = train_tagger(own(tokens()), hvd.DistributedOptimizer(rmsprop(), shard=shard))
+    differs = furthest(found, plain) > 1e-5
+    assert ("sparse_as_dense=True" in warned()) == differs
+    assert shard or not differs
 
 
 @pytest.mark.slow
@@ -146,10 +149,9 @@ def test_dense_gradients_give_the_same_update_on_any_number_of_ranks():
             super().update_step(hvd.backend.dense(gradient), variable, learning_rate)
 
     expected = train_tagger(tokens(), OnDenseGradients())
-    for is_dense in (True, False) if hvd.size() > 1 else (True,):
-        optimizer = hvd.DistributedOptimizer(keras.optimizers.RMSprop(), sparse_as_dense=is_dense)
-        assert furthest(train_tagger(own(tokens()), optimizer), expected) < 1e-5
-        assert bool(warned()) != is_dense
+    optimizer = hvd.DistributedOptimizer(keras.optimizers.RMSprop(), sparse_as_dense=True)
+    assert furthest(train_tagger(own(tokens()), optimizer), expected) < 1e-5
+    assert not warned()
 
 
 def train_with(*noise, **options):

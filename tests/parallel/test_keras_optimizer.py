@@ -260,22 +260,24 @@ def test_rows_of_embeddings(sparse_as_dense):
 
 
 @needs_tensorflow
-def test_adam_updates_repeated_rows_as_it_does_a_dense_gradient():
-    """Plain Keras 3 squares each occurrence of a row, so its result depends on the batch split."""
+@pytest.mark.parametrize(
+    "make",
+    [lambda: keras.optimizers.Adam(0.1), lambda: keras.optimizers.SGD(0.1, clipnorm=1.0)],
+    ids=["adam", "clipped"],
+)
+def test_repeated_rows_get_the_update_of_one_process(make):
+    """Plain Keras 3 squares and clips each occurrence of a row."""
     import tensorflow as tf
 
-    if hvd.size() == 1:
-        pytest.skip("one rank reduces nothing")
-    slices = tf.IndexedSlices(*map(tf.constant, ([[1.0], [2.0], [4.0]], [0, 0, 1], [3, 1])))
-
-    def updated(optimizer, gradient):
+    def updated(optimizer, copies):
+        values = np.float32([[1.0], [2.0], [4.0]] * copies) / copies
+        gradient = tf.IndexedSlices(*map(tf.constant, (values, [0, 0, 1] * copies, [3, 1])))
         table = keras.Variable(np.ones((3, 1)), dtype="float32", name="table")
         optimizer.apply([gradient], [table])
         return table.numpy()
 
-    ours = updated(hvd.DistributedOptimizer(keras.optimizers.Adam(0.1)), slices)
-    dense = updated(keras.optimizers.Adam(0.1), tf.convert_to_tensor(slices))
-    np.testing.assert_allclose(ours, dense, atol=1e-6)
+    found = updated(hvd.DistributedOptimizer(make()), 1)
+    np.testing.assert_allclose(found, updated(make(), hvd.size()), atol=1e-6)
 
 
 @needs_tensorflow

@@ -71,7 +71,8 @@ def fit(net, ranks, inputs=lambda x: x):
 
 def compiled_functions(net, *batch):
     """Return the operations of each function that XLA compiles in the model's training step."""
-    graph = tf.function(xla.CompiledStep(net, "train_step")).get_concrete_function(batch).graph
+    step = xla.CompiledStep(net, "train_step", net.train_step)
+    graph = tf.function(step).get_concrete_function(batch).graph
     functions = graph.as_graph_def().library.function
     return [{node.op for node in f.node_def} for f in functions if f.attr["_XlaMustCompile"].b]
 

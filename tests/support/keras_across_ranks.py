@@ -39,7 +39,7 @@ class Latest(keras.metrics.Metric):
 
     def __init__(self):
         super().__init__(name="latest")
-        self.value = self.add_weight(name="value", shape=(), initializer="zeros")
+        self.value = self.add_variable((), "zeros", aggregation="mean", name="value")
 
     def update_state(self, y_true, y_pred, sample_weight=None):
         self.value.assign(3.0)
