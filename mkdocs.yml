@@ -79,6 +79,7 @@ nav:
       - reference/monitoring.md
       - reference/data-loader.md
       - reference/keras-fit.md
+      - reference/keras-losses.md
       - reference/data-sources.md
       - reference/parallelism.md
       - reference/compression.md
