@@ -7,19 +7,39 @@ import inspect
 import math
 import weakref
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol, cast
 
 import torch
 
+from hpc_dl.core.lazy import is_instance
 from hpc_dl.errors import UnsupportedError
-from hpc_dl.torch.sync.synchronizer import GradientSynchronizer
+from hpc_dl.torch.parameters import NamedParameters
 from hpc_dl.world import current, is_initialized
 
-if TYPE_CHECKING:
-    from hpc_dl.torch.pipelining.runtime import Pipeline
+
+class Synchronizer(Protocol):
+    """The members of ``GradientSynchronizer`` that make gradients final for clipping."""
+
+    number: int
+    named: NamedParameters
+
+    @property
+    def may_have_local_gradients(self) -> bool: ...
+    def reduce_before_clipping(self, changes: bool) -> bool: ...
+    def note_clipped(self) -> None: ...
+
+
+class Pipeline(Protocol):
+    """The members of a pipeline that clip across its stages."""
+
+    @property
+    def module(self) -> torch.nn.Module: ...
+    def parameters(self) -> Iterable[torch.Tensor]: ...
+    def clip_grad_norm_(self, max_norm: float) -> torch.Tensor: ...
+
 
 #: The pipelines that have stages on several ranks.
-divided_pipelines: "weakref.WeakSet[Pipeline]" = weakref.WeakSet()
+divided_pipelines = weakref.WeakSet[Pipeline]()
 
 
 def clip(function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
@@ -50,7 +70,7 @@ def clip(function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
 
 def reduce_local_gradients(
     parameters: Iterable[torch.Tensor], changes: bool = True
-) -> list[GradientSynchronizer]:
+) -> list[Synchronizer]:
     """Finish the reductions of some parameters, and return the synchronizers that had to.
 
     Args:
@@ -65,14 +85,15 @@ def reduce_local_gradients(
     return reduced
 
 
-def _synchronizers() -> list[GradientSynchronizer]:
+def _synchronizers() -> list[Synchronizer]:
     """Return this job's synchronizers, in the same order on all ranks."""
     known = current().optimizers if is_initialized() else ()
-    found = [x for x in known if isinstance(x, GradientSynchronizer)]
+    kind = "hpc_dl.torch.sync.synchronizer", "GradientSynchronizer"
+    found = [cast(Synchronizer, x) for x in known if is_instance(x, *kind)]
     return sorted(found, key=lambda synchronizer: synchronizer.number)
 
 
-def _pipeline_of(parameters: list[torch.Tensor]) -> "Pipeline | None":
+def _pipeline_of(parameters: list[torch.Tensor]) -> Pipeline | None:
     """Return the pipeline whose other stages have a share in the norm of some parameters."""
     wanted = set(map(id, parameters))
     for pipeline in list(divided_pipelines):
@@ -83,7 +104,7 @@ def _pipeline_of(parameters: list[torch.Tensor]) -> "Pipeline | None":
     return None
 
 
-def _clip_stages(pipeline: "Pipeline", arguments: dict[str, Any]) -> torch.Tensor:
+def _clip_stages(pipeline: Pipeline, arguments: dict[str, Any]) -> torch.Tensor:
     """Clip by the norm over all stages. Collective: every rank of the pipeline must call it."""
     given = {id(p) for p in arguments["parameters"] if p.grad is not None}
     needed = {id(p) for p in pipeline.parameters() if p.grad is not None}
