@@ -25,7 +25,7 @@ from hpc_dl.prediction.outputs import (
 from hpc_dl.prediction.team import Team
 
 #: The bytes that a rank receives in one all-gather, unless one batch of every rank takes more.
-ROUND_BYTES = 32 << 20
+ROUND_BYTES = 4 << 20
 #: The size of the result is extrapolated once a rank has this many batches.
 _SAMPLED_BATCHES = 7
 

@@ -1,7 +1,8 @@
 """Check the outputs of a batch, and copy them to the host."""
 
 import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
+from functools import cache
 from typing import Any, NamedTuple, TypeAlias
 
 import numpy as np
@@ -55,9 +56,6 @@ class Kind(NamedTuple):
 
 _LIST = Kind("a list")
 _NONE = Kind("None")
-_TENSOR = "a tensor"
-#: The names of dtypes, which NumPy is slow to compute.
-_dtype_names: dict[np.dtype[Any], str] = {}
 
 
 class Outputs(NamedTuple):
@@ -94,22 +92,14 @@ def flatten(result: object, number: int, rows: int | None, copier: Copier) -> Ou
     """
     columns: dict[Path, Column] = {}
     kinds: dict[Path, Kind] = {}
-
-    def visit(value: Any, path: Path) -> Any:
+    values: dict[Path, Any] = {}
+    template = _split(result, (), values)
+    for path, value in values.items():
         if value is None:
             kinds[path] = _NONE
-        elif hasattr(value, "__array__") or isinstance(value, list) or _is_text(value):
-            columns[path] = _column(value, path, number, copier)
-            kinds[path] = _kind(columns[path])
-        elif isinstance(value, tuple):
-            return tuple(visit(x, (*path, key)) for key, x in enumerate(value))
-        elif isinstance(value, Mapping):
-            return {key: visit(x, (*path, key)) for key, x in value.items()}
-        else:
-            raise _no_rows(path, number, f"of type {type(value).__name__}")
-        return None
-
-    template = visit(result, ())
+            continue
+        columns[path] = _column(value, path, number, copier)
+        kinds[path] = _kind(columns[path])
     for path, column in columns.items():
         if rows is None:
             rows = len(column)
@@ -124,17 +114,27 @@ def flatten(result: object, number: int, rows: int | None, copier: Copier) -> Ou
     return Outputs(number, rows or 0, columns, kinds, template)
 
 
-def _is_text(value: object) -> bool:
+def _split(value: Any, path: Path, values: dict[Path, Any]) -> Any:
+    """Put the outputs into ``values``, and return the template around them."""
+    if isinstance(value, tuple) and not _is_text(value):
+        return tuple([_split(x, (*path, key), values) for key, x in enumerate(value)])
+    if not hasattr(value, "__array__") and isinstance(value, Mapping):
+        return {key: _split(x, (*path, key), values) for key, x in value.items()}
+    values[path] = value
+    return None
+
+
+def _is_text(value: tuple[Any, ...]) -> bool:
     """Return whether this is a tuple of strings, which is how torch collates a field of text."""
-    if not isinstance(value, tuple) or not value:
-        return False
-    return all(isinstance(x, str | bytes) for x in value)
+    return bool(value) and all(isinstance(x, str | bytes) for x in value)
 
 
 def _column(value: Any, path: Path, number: int, copier: Copier) -> Column:
     try:
         if isinstance(value, list | tuple):
             return [_copy_entry(x, copier) for x in value]
+        if not hasattr(value, "__array__"):
+            raise _no_rows(path, number, f"of type {type(value).__name__}")
         array = copier.copy(value)
     except UnsupportedError as error:
         raise DataError(f"predict(): {name_of(path)} of batch {number}: {error}") from error
@@ -180,11 +180,13 @@ def _no_rows(path: Path, number: int, what: str) -> DataError:
 def _kind(column: Column) -> Kind:
     if isinstance(column, list):
         return _LIST
-    dtype = column.dtype
-    if dtype not in _dtype_names:  # The width of text varies between batches.
-        _dtype_names[dtype] = {"U": "str", "S": "bytes"}.get(dtype.kind, dtype.name)
-    container = _TENSOR if isinstance(column, FromTensor) else "an array"
-    return Kind(container, _dtype_names[dtype], column.ndim)
+    return _array_kind(isinstance(column, FromTensor), column.dtype, column.ndim)
+
+
+@cache
+def _array_kind(is_tensor: bool, dtype: np.dtype[Any], ndim: int) -> Kind:
+    name = {"U": "str", "S": "bytes"}.get(dtype.kind, dtype.name)  # The width of text may vary.
+    return Kind("a tensor" if is_tensor else "an array", name, ndim)
 
 
 def check_kinds(outputs: Outputs, first: Outputs) -> None:
@@ -211,14 +213,12 @@ def unflatten(template: Any, columns: Mapping[Path, Any], path: Path = ()) -> An
 
 def size_of(outputs: Outputs) -> int:
     """Return the approximate bytes that the outputs of a batch take in memory."""
-    return sum(sum(_sizes(column)) for column in outputs.columns.values())
+    return sum(map(_size, outputs.columns.values()))
 
 
-def _sizes(value: Any) -> Iterator[int]:
+def _size(value: Any) -> int:
     if isinstance(value, np.ndarray):
-        yield value.nbytes
-    elif isinstance(value, list | tuple | dict):
-        for member in value.values() if isinstance(value, dict) else value:
-            yield from _sizes(member)
-    else:
-        yield sys.getsizeof(value)
+        return value.nbytes
+    if isinstance(value, list | tuple | dict):
+        return sum(map(_size, value.values() if isinstance(value, dict) else value))
+    return sys.getsizeof(value)

@@ -20,6 +20,14 @@ INDEX = "index"
 #: output may have been computed with TF32, which has the precision of float16.
 TOLERANCE = 1e-3
 HALF_TOLERANCE = 3e-2
+#: Numbers that a model has computed rarely repeat, and hardly compress. Encoding more than the
+#: default of 1,024 values at a time saves a third of the time.
+_PARQUET_OPTIONS = {
+    "use_dictionary": False,
+    "compression": "none",
+    "write_statistics": [INDEX],
+    "write_batch_size": 1 << 16,
+}
 _CONVERSION_ERRORS = (pa.ArrowException, TypeError, ValueError, OverflowError)
 
 
@@ -120,10 +128,14 @@ def common_schema(schemas: Iterable[bytes]) -> pa.Schema:
     try:
         return pa.unify_schemas(distinct, promote_options="permissive")
     except _CONVERSION_ERRORS as error:
-        raise DataError(
-            f"predict(): the entries of an output have different types in different batches "
-            f"({error}); return the same types for all, and use another directory"
-        ) from error
+        raise _no_common_type(error) from error
+
+
+def _no_common_type(error: Exception) -> DataError:
+    return DataError(
+        f"predict(): the entries of an output have different types in different batches ({error}); "
+        "return the same types for all, and use another directory"
+    )
 
 
 def read_schema(data: bytes) -> pa.Schema:
@@ -139,15 +151,14 @@ def schema_bytes(schema: pa.Schema) -> bytes:
 def write_parquet(path: Path, parts: Iterable[pa.Table], schema: pa.Schema, index: int) -> None:
     """Write tables as the row groups of a file, and number their rows from ``index``."""
     indexed = schema.insert(0, pa.field(INDEX, pa.int64()))
-    # Numbers that a model has computed rarely repeat, and hardly compress.
-    with pq.ParquetWriter(
-        path, indexed, use_dictionary=False, compression="none", write_statistics=[INDEX]
-    ) as writer:
+    with pq.ParquetWriter(path, indexed, **_PARQUET_OPTIONS) as writer:
         for table in parts:
+            try:
+                widened = table.select(schema.names).cast(schema)
+            except _CONVERSION_ERRORS as error:
+                raise _no_common_type(error) from error
             positions = pa.array(np.arange(index, index + len(table)))
-            writer.write_table(
-                table.select(schema.names).cast(schema).add_column(0, INDEX, positions)
-            )
+            writer.write_table(widened.add_column(0, INDEX, positions))
             index += len(table)
 
 

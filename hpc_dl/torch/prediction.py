@@ -14,7 +14,6 @@ from torch.utils import data
 from hpc_dl import prediction
 from hpc_dl.comm.protocol import Array
 from hpc_dl.core.arrays import host_view, is_host_device, torch_view
-from hpc_dl.core.lazy import is_instance
 from hpc_dl.core.samplers import number_loader
 from hpc_dl.errors import OptionError
 from hpc_dl.prediction import Batch, Indexed, Stream
@@ -258,10 +257,10 @@ class _TensorCopier(Copier):
     def copy(self, tensor: Any) -> Array:
         if not isinstance(tensor, torch.Tensor):
             return super().copy(tensor)
-        if is_instance(tensor, "torch.distributed.tensor", "DTensor"):
-            tensor = tensor.full_tensor()  # type: ignore[attr-defined]
+        if hasattr(tensor, "full_tensor"):  # A DTensor
+            tensor = tensor.full_tensor()
         if tensor.is_cpu:
-            return super().copy(tensor).view(FromTensor)
+            return host_view(tensor).copy().view(FromTensor)
         self._devices.add(tensor.device)
         return host_view(tensor.detach().to("cpu", non_blocking=True)).view(FromTensor)
 

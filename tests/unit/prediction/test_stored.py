@@ -1,6 +1,7 @@
 """``predict(to=...)``: the Parquet files, and their continuation after stops and kills."""
 
 import errno
+import itertools
 import json
 import os
 import random
@@ -11,6 +12,7 @@ import ml_dtypes
 import numpy as np
 import pyarrow.parquet as pq
 import pytest
+from elastic_ranks import Job, kill
 from predicting import error_of, indices, on_threads, predict
 
 from hpc_dl import prediction, world
@@ -202,6 +204,40 @@ def test_only_the_same_prediction_is_continued(out, is_complete, monkeypatch):
     assert not isinstance(stopped(1, 2, out, other_first_batch(1.0001), **options)[0], Exception)
     assert predict(1, other_first_batch(2), SOURCE, to=out, verify=False, **options) == [None]
     check(out)
+
+
+@pytest.mark.parametrize(("victim", "is_stored"), [(0, True), (2, True), (1, False)])
+def test_an_elastic_job_goes_on_without_a_lost_rank(out, victim, is_stored, monkeypatch):
+    locks = []
+    monkeypatch.setattr(directory, "Lock", lambda *a, **k: locks.append(Lock(*a, **k)) or locks[-1])
+    release = directory.Directory.release
+    # A process that is killed releases nothing.
+    lost = threading.local()
+    monkeypatch.setattr(directory.Directory, "release", lambda x: vars(lost) or release(x))
+
+    def work(comm, member):
+        steps = itertools.count()
+        is_victim = comm.rank == victim
+
+        def compute(x, _):
+            if is_victim and next(steps) == 5:
+                lost.is_killed = True
+                kill(member)
+            return embed(x)
+
+        return prediction.predict(compute, SOURCE, to=out if is_stored else None, show=False)
+
+    try:
+        results = Job(3, work, "torch").run()
+    finally:
+        for lock in locks:
+            lock.release()
+    assert len(results) == 2
+    if is_stored:
+        check(out)
+    else:
+        for result in results.values():
+            np.testing.assert_array_equal(result, embed(np.arange(SAMPLES)))
 
 
 def test_a_continuation_keeps_the_seed(out):
