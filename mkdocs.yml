@@ -78,6 +78,7 @@ nav:
       - contributing/detection.md
       - reference/monitoring.md
       - reference/data-loader.md
+      - reference/prediction.md
       - reference/keras-fit.md
       - reference/keras-losses.md
       - reference/data-sources.md

@@ -150,6 +150,9 @@ bench-health: .venv/stamp-all  ## hang diagnosis, rollback, preflight and goodpu
 bench-loader: .venv/stamp-all  ## batches/s of hvd.DataLoader, against torch's
 	$(PYTHON) benchmarks/loader.py
 
+bench-inference: .venv/stamp-all  ## samples/s and memory of hvd.predict, against a plain loop and Accelerate
+	$(HPC_DL) launch -n 2 benchmarks/inference.py
+
 bench-data: .venv/stamp-all  ## images/s of packed data, against directories, WebDataset, Streaming and tf.data
 	$(PYTHON) benchmarks/data.py
 
