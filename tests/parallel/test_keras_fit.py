@@ -97,8 +97,8 @@ def test_arrays_of_any_length_equal_one_process(package, count, global_batch, de
         "tensor",
         "hdf5",
         "sparse",
-        "lists",
-        "tf sparse",
+        pytest.param("lists", marks=pytest.mark.slow),
+        pytest.param("tf sparse", marks=pytest.mark.slow),
         pytest.param("frame", marks=pytest.mark.slow),
     ],
 )

@@ -21,6 +21,7 @@ from hpc_dl.keras.fitting.shares import (
     as_py_dataset,
     as_step_argument,
     count_batches,
+    plain_adapter_class,
     seeded,
 )
 
@@ -88,13 +89,10 @@ class IndexedReader(Reader):
         return [_copied(self.share[i], self._is_keras2) for i in range(min(_PEEKED, self.count()))]
 
     def read(self, epoch: int) -> Iterator[Nested]:
-        from keras.src.trainers.data_adapters.py_dataset_adapter import PyDatasetAdapter
-
-        adapter = PyDatasetAdapter(as_py_dataset(self.share, **self._workers))
-        adapter._standardize_batch = lambda batch: _copied(batch, self._is_keras2)
+        adapter = plain_adapter_class()(as_py_dataset(self.share, **self._workers))
         try:
             with closing(adapter._get_iterator()) as batches:
-                yield from batches
+                yield from (_copied(batch, self._is_keras2) for batch in batches)
         finally:
             if adapter.enqueuer is not None:
                 adapter.enqueuer.stop()

@@ -343,15 +343,15 @@ def _sequence_class(package: Any) -> Any:
 
 
 @functools.cache
-def _inputs_adapter_class() -> Any:
-    """Return a data adapter that passes a single array on as it is, as Keras does for arrays."""
+def plain_adapter_class() -> Any:
+    """Return a data adapter that passes the batches of a ``PyDataset`` on as they are."""
     from keras.src.trainers.data_adapters.py_dataset_adapter import PyDatasetAdapter
 
-    class InputsAdapter(PyDatasetAdapter):
+    class PlainAdapter(PyDatasetAdapter):
         def _standardize_batch(self, batch: Nested) -> Nested:
             return batch
 
-    return InputsAdapter
+    return PlainAdapter
 
 
 def worker_options(dataset: Any) -> dict[str, Any]:
@@ -401,7 +401,7 @@ def as_py_dataset(share: Share, package: Any = keras, **workers: Any) -> Any:
     data.share = share
     if package is keras and share.samples is not None and not share.samples.has_targets:
         # The step of an autoencoder would otherwise receive its inputs in a tuple.
-        return _inputs_adapter_class()(data)
+        return plain_adapter_class()(data)
     return data
 
 
