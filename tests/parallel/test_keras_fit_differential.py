@@ -174,6 +174,41 @@ def test_xla_stays_on_unless_the_forward_pass_needs_other_ranks(program, cause, 
     assert cause in text
 
 
+@pytest.mark.slow
+@pytest.mark.skipif(BACKEND == "jax", reason="JAX does not have these options")
+@pytest.mark.parametrize(
+    ("package", "options"),
+    [
+        ("keras", {"shard": "optimizer"}),
+        ("keras", {"shard": "gradients"}),
+        ("keras", {"op": hvd.Sum}),
+        ("keras", {"backward_passes_per_step": 3}),
+        ("tf_keras", {"backward_passes_per_step": 3}),
+    ],
+    ids=str,
+)
+def test_options_of_the_optimizer_keep_the_weights_of_the_ranks(package, options):
+    package = package_or_skip(package)
+    x = np.random.default_rng(0).normal(size=(15, 3))
+
+    def make():
+        package.utils.set_random_seed(0)
+        model = package.Sequential([package.Input((3,)), package.layers.Dense(3)])
+        loss = package.losses.MeanSquaredError(reduction="sum")
+        model.compile(package.optimizers.SGD(0.05), loss)
+        return model
+
+    expected = make()
+    # Three passes over 7, 7 and 1 rows add up to one step on all of them.
+    batch_size = 15 if "backward_passes_per_step" in options else 7
+    expected.fit(x, x, batch_size, shuffle=False, verbose=0)
+    found = make()
+    hvd.DistributedOptimizer(found.optimizer, **options)
+    hvd.fit(found, x, x, 7, shuffle=False, verbose=0)
+    for a, b in zip(found.get_weights(), expected.get_weights(), strict=True):
+        np.testing.assert_allclose(a, b, atol=1e-5)
+
+
 def test_the_trained_model_runs_and_saves_on_one_rank(tmp_path):
     model, draw = PROGRAMS["batch_norm"](keras, {})
     x, y = draw(np.random.default_rng(0), 15)

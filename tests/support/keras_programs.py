@@ -9,7 +9,7 @@ from keras import ops
 from keras_training import BACKEND
 
 PROGRAMS = {}
-WITHOUT_KERAS2 = {"weighted_mean", "dice", "circle"}
+WITHOUT_KERAS2 = {"weighted_mean", "two_outputs", "dice", "circle"}
 
 
 def program(function):
@@ -27,8 +27,10 @@ def recorder(package):
 
         def note(self, event, logs):
             # On torch, Keras' validation overwrites the counts that training has logged.
-            is_stale = BACKEND == "torch" and event.startswith("epoch")
-            kept = {k: float(v) for k, v in logs.items() if not (is_stale and k == "hits")}
+            skipped = ("hits",) if BACKEND == "torch" and event.startswith("epoch") else ()
+            if BACKEND == "tensorflow":  # Their weight depends on how Keras has traced the batch.
+                skipped = ("head_loss",)
+            kept = {k: float(v) for k, v in logs.items() if not k.endswith(skipped)}
             self.seen.append((event, kept))
 
         def on_train_batch_end(self, batch, logs=None):
@@ -166,6 +168,28 @@ def mask_and_added_loss(package, options):
 
 
 @program
+def two_outputs(package, options):
+    """One output has the custom loss of docs/reference/keras-losses.md."""
+    reduction = "mean_with_sample_weight"
+    token_mean = package.losses.SparseCategoricalCrossentropy(reduction=reduction)
+
+    def token_loss(y_true, y_pred):
+        return token_mean(y_true, y_pred, sample_weight=ops.cast(y_true > 0, "float32"))
+
+    def draw(generator, rows):
+        x, y = _tokens(generator, rows)
+        return x, (y, y[..., None].astype("float32"))
+
+    inputs = package.Input((5,), dtype="int32")
+    hidden = package.layers.Embedding(6, 4)(inputs)
+    tags = package.layers.Dense(3, "softmax", name="tag_head")(hidden)
+    model = package.Model(inputs, [tags, package.layers.Dense(1, name="value_head")(hidden)])
+    losses = [token_loss, package.losses.Huber(reduction="sum")]
+    model.compile(_sgd(package), losses, loss_weights=[1.0, 0.01], **options)
+    return model, draw
+
+
+@program
 def batch_norm(package, options):
     """In Keras 2, the layer is fused."""
     model = _segmenter(package)
@@ -222,19 +246,18 @@ def custom_step(package, options):
             return ops.mean(ops.square(self(x) - x))
 
         def train_step(self, data):
-            variables = self.trainable_variables
             if BACKEND == "torch":
                 self.zero_grad()
                 loss = self.error(data[0])
                 loss.backward()
-                gradients = [v.value.grad for v in variables]
+                gradients = [v.value.grad for v in self.trainable_variables]
             else:
                 import tensorflow as tf
 
                 with tf.GradientTape() as tape:
                     loss = self.error(data[0])
-                gradients = tape.gradient(loss, variables)
-            self.optimizer.apply_gradients(zip(gradients, variables, strict=True))
+                gradients = tape.gradient(loss, self.trainable_variables)
+            self.optimizer.apply_gradients(zip(gradients, self.trainable_variables, strict=True))
             self.tracker.update_state(ops.stop_gradient(loss))
             return {"error": self.tracker.result(), "latest": ops.stop_gradient(loss)}
 
