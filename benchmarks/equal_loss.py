@@ -3,6 +3,7 @@
     python benchmarks/equal_loss.py [--task NAME ...] [--workers N ...] [--seeds N]
                                     [--method SPEC ... [--lr RATE]] [--beta1 B]
                                     [--results FILE] [--picture FILE] [--markdown FILE]
+    python benchmarks/equal_loss.py --recommended [--task NAME ...] [--seeds N] [--results FILE]
     python benchmarks/equal_loss.py --time [--rate RATE ...] [--method SPEC ...]
                                     [--results FILE] [--markdown FILE]
 
@@ -36,16 +37,21 @@ factor by which compression changes the norm of the averaged gradient, after any
 All bytes are those of the whole run, and so include a compressor's warm-up. The rows with
 ``eden:warmup=0`` show what ``eden`` sends after it.
 
+``--recommended`` compares ``bf16``, ``fp8`` and ``auto`` on every task, with two workers that are
+threads. The choice of ``auto`` depends on the link, so its row is its lossiest outcome: ``fp8``
+under the default rules, after the 11 steps that it times. Noisy tasks get more seeds.
+
 ``--method`` replaces the table's rows; it is a strategy, ``alone``, ``compression=SPEC``, or a
-strategy and a compression, as in ``"diloco:every=4 compression=int4"``.
+strategy and a compression, as in ``"diloco:every=4 compression=int4"``. Combinations that hpc_dl
+refuses are trained too, because these measurements are the reason for refusing them.
 ``--results`` names a file of JSON lines that keeps every finished run, so that a later invocation
 trains only the missing ones. Delete it when the code changes.
 
 ``--time`` measures the time to the baseline's loss on two hosts with 100 Mbit/s and a one-way
 latency of 20 ms. The link does not change the loss, so each method first trains on fast links, with
 ever longer schedules until it reaches that loss. A stretch of steps of each method is then timed on
-the slow link, and multiplied by the steps that the method needs. With ``--rate``, the recommended
-compressors are compared instead, on four hosts with such links and no added latency.
+the slow link, and multiplied by the steps that the method needs. With ``--rate``, ``fp8`` and
+``eden`` are compared instead, on four hosts with such links and no added latency.
 """
 
 import argparse
@@ -125,6 +131,8 @@ class Method(NamedTuple):
     """The compression of the output layer, if it has a rule of its own; only on threads."""
     default_rules: bool = False
     """Whether tensors under 64 KB stay uncompressed, as by default; only on threads."""
+    threads: bool = False
+    """Whether the workers are threads, even if the task would run on hosts."""
 
     def __str__(self) -> str:
         parts = [self.strategy] if self.compression == "none" or self.strategy != BASELINE else []
@@ -182,14 +190,24 @@ ROWS = {
     ],
     ("digits", 4): [Method(BASELINE), Method(ALONE, lr=0.05), Method("sparseloco")],
     ("text-muon", 2): [Method(BASELINE), Method("sparseloco")],
-    ("small-text", 8): [*MANY_WORKERS, *(Method(BASELINE, x, seeds=3) for x in ("bf16", "int8"))],
+    ("small-text", 8): [
+        *MANY_WORKERS,
+        *(Method(BASELINE, x, seeds=3) for x in ("bf16", "fp8", "int8")),
+    ],
     ("small-text", 32): [*MANY_WORKERS, Method(BASELINE, EDEN_AT_ONCE, seeds=3, vectors=True)],
     **{(name, size): MANY_WORKERS for name in ("small-words", "small-digits") for size in (8, 32)},
-    ("small-text-sgd", 8): [Method(BASELINE), Method(BASELINE, "dgc")],
-    ("small-text-sgd", 32): [Method(BASELINE), Method(BASELINE, "dgc")],
+    ("small-text-sgd", 8): [Method(BASELINE), Method(BASELINE, "dgc:ratio=0.001")],
+    ("small-text-sgd", 32): [Method(BASELINE), Method(BASELINE, "dgc:ratio=0.001")],
     **{(name, 2): WARMUPS for name in ("classifier", "classifier-0.01", "classifier-0.001")},
-    ("rare-classes", 2): [*WARMUPS, Method(BASELINE, "eden", seeds=3, head="int8")],
+    ("rare-classes", 2): [*WARMUPS, Method(BASELINE, "eden", seeds=3, head="fp8")],
 }
+#: The rows of ``--recommended``. The last is ``auto`` on a slow link.
+RECOMMENDED = [
+    *(Method(BASELINE, x, threads=True) for x in ("none", "bf16", "fp8")),
+    Method(BASELINE, "fp8:warmup=11", default_rules=True, threads=True),
+]
+#: The seeds of ``--recommended`` for the tasks that need more than three.
+MORE_SEEDS = {"digits": 24, "small-digits": 24, "digits-adamw": 24, "classifier": 64}
 #: The rows of ``--time``. The first is the baseline.
 TIMED = [
     Method("ddp"),
@@ -199,7 +217,7 @@ TIMED = [
     Method("sparseloco:every=16,delay=16"),
 ]
 #: The rows of ``--time --rate``.
-RECOMMENDED = [Method(BASELINE), Method(BASELINE, "int8"), Method(BASELINE, EDEN_AT_ONCE)]
+TIMED_BY_RATE = [Method(BASELINE), Method(BASELINE, "fp8"), Method(BASELINE, EDEN_AT_ONCE)]
 #: The link of ``--time``: its rate, and its one-way latency in seconds.
 RATE, LATENCY = "100mbit", 0.02
 #: The schedules that ``--time`` tries, relative to the baseline's. All are within one epoch.
@@ -227,6 +245,7 @@ class Run(NamedTuple):
     beta2: float = 0.95
     head: str = ""
     default_rules: bool = False
+    threads: bool = False
 
 
 class Outcome(NamedTuple):
@@ -260,7 +279,7 @@ def runs_of(name: str, workers: int, method: Method) -> list[Run]:
     first = Run(*settings, method.lr or task.lr, 0, task.steps, monitor=method.monitor)
     beta1 = task.beta1 if method.beta1 is None else method.beta1
     first = first._replace(vectors=method.vectors, beta1=beta1, beta2=task.beta2, head=method.head)
-    first = first._replace(default_rules=method.default_rules)
+    first = first._replace(default_rules=method.default_rules, threads=method.threads)
     return [first._replace(seed=seed) for seed in range(method.seeds)]
 
 
@@ -307,7 +326,7 @@ def complete(runs: Iterable[Run], results: Path) -> Outcomes:
     for run in dict.fromkeys(runs):
         if run in known:
             continue
-        if run.task in ON_THREADS:
+        if run.threads or run.task in ON_THREADS:
             on_threads.append(run)
         else:
             jobs.setdefault((run.workers, run.monitor), []).append(run)
@@ -475,7 +494,12 @@ def given_methods(options: argparse.Namespace) -> list[Method]:
 def chosen_rows(options: argparse.Namespace) -> dict[tuple[str, int], list[Method]]:
     """Return the rows that the command line selects."""
     rows = ROWS
-    if options.method:
+    if options.recommended:
+        rows = {
+            (name, 2): [method._replace(seeds=MORE_SEEDS.get(name, 3)) for method in RECOMMENDED]
+            for name in TASKS
+        }
+    elif options.method:
         methods = [Method(BASELINE), *given_methods(options)]
         names, sizes = options.task or ["text"], options.workers or [2]
         rows = {(name, workers): methods for name in names for workers in sizes}
@@ -496,6 +520,7 @@ def main() -> None:
     parser.add_argument("--seeds", type=int, help="seeds of every row (default: 3 or 1)")
     parser.add_argument("--method", action="append", metavar="SPEC", help="may be repeated")
     parser.add_argument("--lr", type=float, help="rate of each --method (default: the baseline's)")
+    parser.add_argument("--recommended", action="store_true", help="bf16, fp8 and auto")
     parser.add_argument("--time", action="store_true", help="measure the time on a slow link")
     parser.add_argument("--rate", action="append", help="a link of --time; may be repeated")
     parser.add_argument("--beta1", type=float, help="AdamW's momentum (default: the task's)")
@@ -514,7 +539,9 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as folder:
         results = (options.results or Path(folder, "results.jsonl")).resolve()
         if options.rate:
-            methods = [RECOMMENDED[0], *given_methods(options)] if options.method else RECOMMENDED
+            methods = (
+                [TIMED_BY_RATE[0], *given_methods(options)] if options.method else TIMED_BY_RATE
+            )
             tables = [time_to_loss(methods, results, 4, rate, 0) for rate in options.rate]
         elif options.time:
             methods = [TIMED[0], *given_methods(options)] if options.method else TIMED

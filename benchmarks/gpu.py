@@ -32,7 +32,7 @@ VARIANTS: dict[str, dict[str, Any] | None] = {
     "no communication": None,
     "DDP": None,
     "hpc_dl": {},
-    "hpc_dl int8": {"compression": "int8"},
+    "hpc_dl fp8": {"compression": "fp8"},
     "hpc_dl eden": {"compression": "eden:warmup=0"},  # as after the warm-up
     "hpc_dl ZeRO-2": {"shard": "gradients"},
 }

@@ -80,8 +80,8 @@ ROWS = {
     "plain": Row("plain", DDP, {}),
     "checkpoint": Row("with `checkpoint.step()`", DDP, {}),
     "fp16": Row("fp16", DDP_FP16, {"compression": "fp16"}),
-    "int8": Row("int8", DDP_FP16, {"compression": "int8"}),
-    "topk": Row("top-k at 1%", DDP_FP16, {"compression": "topk:ratio=0.01"}),
+    "int8": Row("int8", DDP_FP16, {"compression": "int8:unchecked=true"}),
+    "topk": Row("top-k at 1%", DDP_FP16, {"compression": "topk:ratio=0.01,unchecked=true"}),
     "zero": Row('`shard="optimizer"`', ZERO, {"shard": "optimizer"}),
     "parallelize": Row("`hvd.parallelize`", FSDP, {}),
 }

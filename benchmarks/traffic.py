@@ -38,7 +38,7 @@ from hpc_dl.world import Group
 PLUGIN = Path(__file__).parents[1] / "examples/plugin/hpc_dl_ternary/__init__.py"
 UNIT = Unit.single("matrix", (512, 1024))
 METHODS = (
-    *("eden", "int4", "topk", "dgc", "terngrad", "ternary"),
+    *("eden", "int4", "topk", "dgc:ratio=0.001", "terngrad", "ternary"),
     *("diloco none", "diloco int4", "sparseloco none"),
 )
 

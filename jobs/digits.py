@@ -116,7 +116,7 @@ def main(**given: object) -> None:
       hpc-dl launch -n 2 jobs/digits.py                  two ranks
       mpirun -np 2 python jobs/digits.py --comm horovod  two ranks, over Horovod
       hpc-dl launch -n 2 jobs/digits.py --framework keras --epochs 5
-      hpc-dl launch -n 2 jobs/digits.py --compression powersgd:rank=4
+      hpc-dl launch -n 2 jobs/digits.py --compression fp8
       hpc-dl launch -n 4 jobs/digits.py --strategy local_sgd:every=8
       hpc-dl launch -n 4 --elastic 2:4 jobs/digits.py    survives rank failures
       hpc-dl launch -n 2 jobs/digits.py --run-dir try    resumes when run again

@@ -35,7 +35,7 @@ from hpc_dl.observe.divergence import read_rollbacks
 
 NANS = ("NaN input", "infinite input", "NaN gradient", "NaN weight")
 SPIKES = ("corrupt input", "loss x 1000")
-WRAPPERS = ("DistributedOptimizer", "DDP", "shard=gradients", "int8", "FSDP")
+WRAPPERS = ("DistributedOptimizer", "DDP", "shard=gradients", "fp8", "FSDP")
 
 
 class Setup(NamedTuple):
@@ -109,7 +109,7 @@ class Training:
             model.parameters(), setup.rate, **momentum
         )
         if setup.wrapper not in ("DDP", "FSDP"):
-            options = {"shard=gradients": {"shard": "gradients"}, "int8": {"compression": "int8"}}
+            options = {"shard=gradients": {"shard": "gradients"}, "fp8": {"compression": "fp8"}}
             named = model.named_parameters()
             optimizer = hvd.DistributedOptimizer(optimizer, named, **options.get(setup.wrapper, {}))
         self.optimizer = optimizer

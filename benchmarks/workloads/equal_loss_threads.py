@@ -41,7 +41,6 @@ from hpc_dl import strategies
 from hpc_dl.comm import Communicator, Op
 from hpc_dl.comm.threads import run_threads
 from hpc_dl.compress import Policy, Segment, Unit, only, policy_of
-from hpc_dl.compress.compatibility import OptimizerTraits, check_optimizer, family_of
 from hpc_dl.compress.policy import longest_warmup
 from hpc_dl.core.arrays import Parameter
 from hpc_dl.errors import OptionError
@@ -53,6 +52,8 @@ from hpc_dl.world import Group
 PLUGIN = Path(__file__).parents[2] / "examples/plugin/hpc_dl_ternary/__init__.py"
 #: Each creates a model and its data from a seed.
 TASKS = {
+    "text": Text,
+    "digits": Digits,
     "small-text": functools.partial(Text, width=32, context=16, batch_size=256),
     "small-words": functools.partial(Text, width=32, context=16, batch_size=64, by_word=True),
     "small-digits": Digits,
@@ -255,14 +256,11 @@ def train(run: SimpleNamespace) -> dict[str, Any]:
         policy = policy_of([only(*rule, min_bytes=0, min_ndim=min_ndim) for rule in rules])
     replicas = Replicas(run, count, policy)
     strategy = None if run.strategy in ("allreduce", "alone") else strategies.make(run.strategy)
-    if strategy is None:
-        for optimizer in replicas.optimizers:
-            name, momentum = type(optimizer).__name__, optimizer.defaults.get("momentum", 0.0)
-            check_optimizer(OptimizerTraits(name, family_of([name]), momentum), policy)
-    elif strategy.name not in STRATEGIES:
-        sys.exit(f"{strategy.name!r} does not run on threads; valid: {', '.join(STRATEGIES)}")
-    elif run.compression != "none":
-        check_compression(strategy, policy)
+    if strategy is not None:
+        if strategy.name not in STRATEGIES:
+            sys.exit(f"{strategy.name!r} does not run on threads; valid: {', '.join(STRATEGIES)}")
+        if run.compression != "none":
+            check_compression(strategy, policy)
 
     def on_rank(comm: Communicator) -> int:
         worker = Worker(replicas, comm)

@@ -28,7 +28,7 @@ from torch.nn.functional import cross_entropy, pad, relu, scaled_dot_product_att
 from torch.optim.lr_scheduler import LambdaLR
 
 import hpc_dl.torch as hvd
-from hpc_dl.compress import Policy, only, policy_of
+from hpc_dl.compress import Policy, only, policy_of, unchecked
 from hpc_dl.data import digits, python_topics
 from hpc_dl.errors import OptionError
 from hpc_dl.jobs.models.digits_torch import digits_cnn
@@ -301,7 +301,7 @@ def train(run: SimpleNamespace, address: str) -> dict[str, Any]:
         options: dict[str, Any] = {} if run.strategy == "allreduce" else {"strategy": run.strategy}
         if run.compression != "none":
             # By default, tensors as small as these are not compressed.
-            options["compression"] = [only("*", run.compression, min_bytes=0)]
+            options["compression"] = unchecked([only("*", run.compression, min_bytes=0)])
         optimizers = [hvd.DistributedOptimizer(each, **options) for each in optimizers]
     schedules = [linear_schedule(each, run.steps) for each in optimizers]
     steps = run.stop or run.steps

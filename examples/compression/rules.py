@@ -2,7 +2,7 @@
 
 hpc-dl launch -n 2 examples/compression/rules.py             rules by name
 hpc-dl launch -n 2 examples/compression/rules.py auto        measure, then choose
-hpc-dl launch -n 2 examples/compression/rules.py onebit      one scheme; see `hpc-dl compress list`
+hpc-dl launch -n 2 examples/compression/rules.py fp8         one scheme; see `hpc-dl compress list`
 """
 
 import sys

@@ -4,7 +4,7 @@ It learns to write Python from the modules of the standard library, byte by byte
 its newest checkpoint on any number of ranks and nodes.
 
     hpc-dl launch -n 2 examples/torch/fsdp_nodes.py
-    hpc-dl launch -n 4 examples/torch/fsdp_nodes.py --node-size 2 --compression powersgd:rank=4
+    hpc-dl launch -n 4 examples/torch/fsdp_nodes.py --node-size 2 --compression fp8
 """
 
 import argparse

@@ -47,7 +47,7 @@ def list_command(as_json: bool, sizes: tuple[int, ...] = SIZES) -> None:
     size of one rank's encoding. The columns "on N" compare the bytes of an all-reduce among N ranks
     with those of the compressed exchange. A ratio is omitted if it depends on the data or on a
     required option, or if the compressor does not support that many ranks. Select a compressor with
-    compression="eden" in a script, or with --compression eden in a bundled job.
+    compression="fp8" in a script, or with --compression fp8 in a bundled job.
 
     \b
     Examples:
@@ -69,7 +69,7 @@ def list_command(as_json: bool, sizes: tuple[int, ...] = SIZES) -> None:
         cells = ["" if ratio is None else f"{ratio:.1f}" for ratio in ratios]
         table.add_row(facts["name"], facts["class"], *cells, options, facts["summary"])
     out.print(table)
-    out.print("\nrecommended: bf16, then int8, then eden with Adam; take the first that suffices")
+    out.print("\nrecommended: bf16, or fp8 if that does not suffice")
     out.print("the others are for research, and most of them cost more loss")
     out.print(f"\ncompression ratios, for matrices of {SHAPE[0]} x {SHAPE[1]}, after any warm-up:")
     out.print(f"  ratio           of one rank's encoding, in a job of {RANKS} ranks")

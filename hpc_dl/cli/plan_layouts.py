@@ -45,7 +45,7 @@ _OPTIONS = (
         type=click.Choice(list(OPTIMIZERS), case_sensitive=False),
         default="adam",
         show_default=True,
-        help="Optimizer, which determines the size of its state and the suitable compressors.",
+        help="Optimizer, which determines the size of its state.",
     ),
     click.option(
         "--precision",
@@ -114,7 +114,7 @@ class LayoutOptions(NamedTuple):
         """Raise an ``OptionError`` if a layout option was given without ``--memory``."""
         given = given_options()
         for name in self._fields:
-            if name in given and name != "optimizer":  # It also selects the compressors.
+            if name in given and name != "optimizer":  # It is documented without --memory.
                 raise OptionError(
                     f"--{name.replace('_', '-')} describes what a model needs on a rank; add "
                     "--memory, as in --memory 80GB, to compare layouts"

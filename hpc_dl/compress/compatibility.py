@@ -1,7 +1,7 @@
 """Check compressors against error feedback, optimizers and point-to-point strategies.
 
-The rules follow from the compressors' class attributes. Combinations that are known not to converge
-are rejected.
+Most rules follow from the compressors' class attributes. Combinations are refused if they are known
+not to converge, or if ``benchmarks/equal_loss.py`` has shown them to harm training.
 
 With a biased compressor, error feedback delays the part of the gradient that is not sent, and
 momentum does not tolerate delay. Unbiased noise, by contrast, averages out. Momentum that is
@@ -13,20 +13,27 @@ from typing import Literal, NamedTuple
 
 from hpc_dl.compress.base import Compressor, TensorCodec
 from hpc_dl.compress.casts import Cast
-from hpc_dl.compress.policy import DEFAULT_CANDIDATES, Auto, Policy, PolicySpec, policy_of
+from hpc_dl.compress.policy import Policy, PolicySpec, policy_of
 from hpc_dl.compress.registry import BUILT_IN, make
 from hpc_dl.compress.scheme import Scheme
 from hpc_dl.compress.signs import SignSgd
 from hpc_dl.errors import OptionError
 
 Family = Literal["sgd", "adaptive", "sign", "other"]
-_ANYWAY = "hpc_dl.compress.unchecked(compression) disables this check"
-#: Compressors whose error is too small to matter to any optimizer.
-_PRECISE = ("none", "fp16", "bf16", "fp8", "int8")
-#: The largest measured ``ratio`` at which two ranks with AdamW lost to one rank alone.
-_WORSE_THAN_ALONE = {"topk": 0.01, "randomk": 0.1, "sketch": 0.25}
-#: The corresponding ratios for SGD with momentum.
-_WORSE_WITH_MOMENTUM = {"randomk": 0.01, "sketch": 0.05}
+#: Compressors whose error is small relative to each value, and so matters to no optimizer.
+_PRECISE = ("none", "fp16", "bf16", "fp8")
+#: Compressors with evenly spaced levels. A few large values set the step size, and an optimizer
+#: that normalizes each coordinate turns the rounding error of the others into full-sized updates.
+_UNIFORM = ("int8", "int4", "qsgd", "terngrad")
+#: An option, and its largest measured value at which two ranks with AdamW lost to one rank alone.
+_WORSE_THAN_ALONE = {
+    "topk": ("ratio", 0.05),
+    "randomk": ("ratio", 0.1),
+    "sketch": ("ratio", 0.25),
+    "powersgd": ("rank", 4),
+}
+#: The corresponding values for SGD with momentum.
+_WORSE_WITH_MOMENTUM = {"randomk": ("ratio", 0.01), "sketch": ("ratio", 0.05)}
 
 
 class OptimizerTraits(NamedTuple):
@@ -47,7 +54,9 @@ UNKNOWN = OptimizerTraits("optimizer", "other")
 
 
 def unchecked(compression: PolicySpec) -> Policy:
-    """Allow a compressor with any optimizer, even if the pair is known not to converge.
+    """Allow a compression even where it is known to harm training.
+
+    In a spec, as on a command line, the option ``unchecked=true`` does the same.
 
     Args:
         compression: Any value accepted by ``policy_of``.
@@ -56,6 +65,14 @@ def unchecked(compression: PolicySpec) -> Policy:
     False
     """
     return policy_of(compression)._replace(checked=False)
+
+
+def how_to_allow(scheme: Scheme) -> str:
+    """Return the sentence with which every refusal of a scheme ends."""
+    return (
+        f"To use it anyway, add the option unchecked=true, as in '{scheme.name}:unchecked=true', "
+        "or call hpc_dl.compress.unchecked(compression)"
+    )
 
 
 def check_error_feedback(policy: Policy) -> None:
@@ -69,34 +86,30 @@ def check_error_feedback(policy: Policy) -> None:
     candidates = () if policy.auto is None else policy.auto.candidates
     for rule in (*policy.rules, *(rule for c in candidates for rule in policy_of(c).rules)):
         reason = error_feedback_error(rule.scheme)
-        if reason is not None:
-            raise OptionError(f"{reason}. {_ANYWAY}")
+        if reason is not None and rule.scheme.checked:
+            raise OptionError(f"{reason}. {how_to_allow(rule.scheme)}")
 
 
 def check_optimizer(optimizer: OptimizerTraits, policy: Policy) -> tuple[Policy, list[str]]:
     """Check that an optimizer is compatible with a compression policy.
 
     Returns:
-        The policy and a list of warnings. If it is ``auto``, incompatible candidates are removed,
-        and so are those that cost loss, unless the user has listed the candidates.
+        The policy and a list of warnings. If it is ``auto``, incompatible candidates are removed.
 
     Raises:
-        OptionError: The combination is known not to converge.
+        OptionError: The combination is known to harm training.
     """
     if not policy.checked:
         return policy, []
     if policy.auto is None:
         errors, warnings = _examine(optimizer, policy)
         if errors:
-            raise OptionError(f"{errors[0]}. {_ANYWAY}")
+            raise OptionError(errors[0])
         return policy, warnings
     fitting = []
     warnings = []
     reason = ""
-    candidates = policy.auto.candidates
-    if candidates == Auto().candidates:
-        candidates = default_candidates(optimizer.family)
-    for candidate in candidates:
+    for candidate in policy.auto.candidates:
         errors, found = _examine(optimizer, policy_of(candidate))
         if errors:
             reason = errors[0]
@@ -109,27 +122,16 @@ def check_optimizer(optimizer: OptimizerTraits, policy: Policy) -> tuple[Policy,
     return policy._replace(auto=auto), list(dict.fromkeys(warnings))
 
 
-def default_candidates(family: Family) -> tuple[str, ...]:
-    """Return the candidates of ``compression="auto"`` for an optimizer family."""
-    return tuple(name for name in DEFAULT_CANDIDATES if _keeps_loss(family, name))
-
-
-def _keeps_loss(family: Family, name: str) -> bool:
-    """Return whether a compressor is expected to come close to the loss of an uncompressed run.
-
-    ``int4`` and ``eden`` have held with AdamW. With SGD, ``eden`` cost loss in some runs. Muon and
-    the sign optimizers amplify small components of the gradient, where the error is relatively
-    largest, and an unknown optimizer may do so too.
-    """
-    return name in _PRECISE or (family == "adaptive" and name in ("int4", "eden"))
-
-
 def _examine(optimizer: OptimizerTraits, policy: Policy) -> tuple[list[str], list[str]]:
     """Return the errors and the warnings of all rules."""
-    schemes = [rule.scheme for rule in policy.rules]
-    errors = (error_feedback_error(s) or optimizer_error(optimizer, s) for s in schemes)
-    warnings = (optimizer_warning(optimizer, s) for s in schemes)
-    return [e for e in errors if e], list(dict.fromkeys(w for w in warnings if w))
+    errors = []
+    warnings = []
+    for scheme in (rule.scheme for rule in policy.rules if rule.scheme.checked):
+        if reason := error_feedback_error(scheme) or optimizer_error(optimizer, scheme):
+            errors.append(f"{reason}. {how_to_allow(scheme)}")
+        elif warning := optimizer_warning(optimizer, scheme):
+            warnings.append(warning)
+    return errors, list(dict.fromkeys(warnings))
 
 
 def error_feedback_error(scheme: Scheme) -> str | None:
@@ -157,6 +159,9 @@ def optimizer_error(optimizer: OptimizerTraits, scheme: Scheme) -> str | None:
         _momentum_error,
         _shared_momentum_error,
         _variance_error,
+        _uniform_error,
+        _delay_error,
+        _sign_error,
     )
     return next((text for test in tests if (text := test(optimizer, scheme))), None)
 
@@ -207,43 +212,81 @@ def _variance_error(optimizer: OptimizerTraits, scheme: Scheme) -> str | None:
     return None
 
 
+def _normalizes(optimizer: OptimizerTraits) -> bool:
+    """Return whether an optimizer scales each coordinate by the gradients that it receives."""
+    return optimizer.family in ("adaptive", "sign") and not optimizer.shared_momentum
+
+
+def _uniform_error(optimizer: OptimizerTraits, scheme: Scheme) -> str | None:
+    """Check that the rounding error of small values is not amplified."""
+    if scheme.name not in _UNIFORM or not _normalizes(optimizer):
+        return None
+    return (
+        f"compression={scheme.name!r} rounds large and small gradients to the same step size, and "
+        f"{optimizer.name} amplifies the rounding error of the small ones, which raises the loss; "
+        "use 'fp8', which sends as few bytes as 'int8'"
+    )
+
+
+def _delay_error(optimizer: OptimizerTraits, scheme: Scheme) -> str | None:
+    """Check that error feedback does not delay more of the gradient than momentum tolerates."""
+    has_momentum = optimizer.family == "sgd" and optimizer.momentum > 0
+    if scheme.residual == "off" or not (has_momentum or _normalizes(optimizer)):
+        return None
+    limits = _WORSE_WITH_MOMENTUM if has_momentum else _WORSE_THAN_ALONE
+    subject = f"compression={scheme.name!r}"
+    if scheme.name in limits:
+        option, limit = limits[scheme.name]
+        value = getattr(scheme.compressor, option)
+        if value > limit:
+            return None
+        subject += f" with {option}={value:g}"
+    elif scheme.name != "onebit":
+        return None
+    return (
+        f"{subject} delays much of the gradient, which the momentum of {optimizer.name} does not "
+        "tolerate, so training can end at a higher loss than on one rank alone; use 'fp8', or SGD "
+        "with momentum=0"
+    )
+
+
+def _sign_error(optimizer: OptimizerTraits, scheme: Scheme) -> str | None:
+    """Check that SGD does not step with signs in place of gradients."""
+    if optimizer.family != "sgd" or scheme.compressor != SignSgd():
+        return None
+    return (
+        "compression='signsgd' replaces every entry of the gradient with +1 or -1, so "
+        f"{optimizer.name} diverges at its usual learning rate; give the typical size of an entry, "
+        "as in 'signsgd:scale=0.003', or use 'fp8'"
+    )
+
+
 def optimizer_warning(optimizer: OptimizerTraits, scheme: Scheme) -> str | None:
     """Return a warning for a combination that may converge but should be validated, or None."""
-    # A plugin's attribute of this name may be anything.
-    ratio = getattr(scheme.compressor, "ratio", 1) if scheme.name in _WORSE_THAN_ALONE else 1
-    is_delayed = scheme.residual != "off" and ratio <= _WORSE_WITH_MOMENTUM.get(scheme.name, 0)
-    if optimizer.family == "sgd" and optimizer.momentum and is_delayed:
+    if scheme.name in _PRECISE:
+        return None
+    if scheme.name in _UNIFORM and optimizer.family == "other":
         return (
-            f"compression={scheme.name!r} with ratio={ratio:g} delays most of the gradient by many "
-            f"steps, so {optimizer.name} with momentum can diverge at its usual learning rate. "
-            "Lower the momentum or the rate, add a warm-up such as warmup=100, or use 'int8'"
+            f"compression={scheme.name!r} raises the loss with Adam and other optimizers that "
+            "amplify small gradients. Use 'fp8' unless you have compared the losses with this "
+            f"{optimizer.name}"
         )
-    if optimizer.family == "sgd" and scheme.compressor == SignSgd():
-        return (
-            f"compression='signsgd' replaces every entry of the gradient with +1 or -1, so "
-            f"{optimizer.name} diverges at its usual learning rate. Give the typical size of an "
-            "entry, as in 'signsgd:scale=0.003', lower the rate by that factor, or use 'int8'"
-        )
-    if scheme.name == "eden" and not _keeps_loss(optimizer.family, "eden"):
+    if scheme.name == "eden":
+        if optimizer.family == "adaptive":
+            return None
         return (
             "compression='eden' adds noise that usually costs little with Adam, but can cost "
-            "more with SGD, Muon and other optimizers. Use 'int8' unless you have compared the "
+            "more with SGD, Muon and other optimizers. Use 'fp8' unless you have compared the "
             f"losses with {optimizer.name}"
         )
-    if optimizer.family not in ("adaptive", "sign") or optimizer.shared_momentum:
-        return None
-    if _keeps_loss(optimizer.family, scheme.name):
+    if not _normalizes(optimizer):
         return None
     if scheme.residual != "off":
-        if ratio <= _WORSE_THAN_ALONE.get(scheme.name, 0):
-            cost = "it can end at a higher loss than one rank that trains alone"
-        else:
-            cost = "expect a higher loss than without compression"
-        remedy = default_candidates(optimizer.family)[-1]
         return (
             f"compression={scheme.name!r} uses error feedback, which delays a part of the "
-            f"gradient. The momentum of {optimizer.name} does not tolerate delay, so {cost}. Use "
-            f"{remedy!r}, or lower beta1 to about 0.5 and add a warm-up such as warmup=100"
+            f"gradient. The momentum of {optimizer.name} does not tolerate delay, so expect a "
+            "higher loss than without compression. Use 'fp8', or lower beta1 to about 0.5 and add "
+            "a warm-up such as warmup=100"
         )
     if not scheme.compressor.keeps_scale:
         return (
@@ -318,7 +361,7 @@ def family_of(names: Iterable[str]) -> Family:
         return "adaptive"
     if any(part in name for name in lower for part in _SIGN):
         return "sign"
-    return "sgd" if any("sgd" in name for name in lower) else "other"
+    return "sgd" if any(part in name for name in lower for part in _SGD) else "other"
 
 
 #: Substrings of the names of optimizers that normalize by the running magnitude of the gradient, by
@@ -351,5 +394,7 @@ _ADAPTIVE = (
 )
 #: Names of adaptive optimizers that must match exactly, because they occur within other words.
 _ADAPTIVE_NAMES = ("came",)
+#: Substrings of the names of SGD, including those in TensorFlow 1.
+_SGD = ("sgd", "gradientdescent", "momentumoptimizer")
 #: Substrings of the names of optimizers that take the sign of the gradient or of a momentum.
 _SIGN = ("lion", "rprop", "signsgd", "signum", "tiger")

@@ -61,6 +61,7 @@ SCHEME_OPTIONS = {
     "error_feedback": "fp32, bf16, int8 or off: keep the compression error, stored in this type",
     "momentum": "apply momentum before compression; the optimizer must have none",
     "warmup": "number of initial steps that are sent uncompressed; by default 100 for eden",
+    "unchecked": "true: allow it even where it is known to harm training",
 }
 
 
@@ -151,6 +152,9 @@ def make(spec: str | Mapping[str, Any] | Spec) -> Scheme:
         )
     if "warmup" in scheme_options:
         scheme = warmup(scheme, typed_value(int, "warmup", scheme_options["warmup"]))
+    if "unchecked" in scheme_options:
+        is_unchecked = typed_value(bool, "unchecked", scheme_options["unchecked"])
+        scheme = scheme._replace(checked=not is_unchecked)
     return scheme
 
 

@@ -1,7 +1,8 @@
 """Error-feedback residuals, stored between steps as float32, bfloat16 or int8."""
 
+import copy
 from abc import ABC, abstractmethod
-from typing import Any
+from typing import Any, Self
 
 import numpy as np
 from numpy.typing import NDArray
@@ -32,6 +33,16 @@ class Residual(ABC):
     @abstractmethod
     def store(self, values: Floats) -> None:
         """Store these values, taking ownership of the array."""
+
+    def clone(self) -> Self:
+        """Return an independent copy in the same storage type."""
+        clone = copy.copy(self)
+        for name, value in vars(self).items():
+            if not isinstance(value, int):
+                setattr(
+                    clone, name, value.copy() if isinstance(value, np.ndarray) else value.clone()
+                )
+        return clone
 
     def rescale(self, factor: float) -> None:
         """Multiply the values by a positive factor."""

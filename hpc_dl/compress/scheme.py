@@ -35,6 +35,8 @@ class Scheme(NamedTuple):
     The momentum is ``beta * momentum + (1 - beta) * gradient``, with this value as beta. It
     requires an optimizer that expects it (Tang et al., "1-bit Adam", ICML 2021).
     """
+    checked: bool = True
+    """Whether to refuse the uses of this scheme that are known to harm training."""
 
     @property
     def name(self) -> str:
@@ -42,7 +44,7 @@ class Scheme(NamedTuple):
         return self.compressor.name
 
     def describe(self) -> str:
-        """Return the scheme as a spec string with all options."""
+        """Return the scheme as a spec string with all options that affect its results."""
         options = {
             **{name: getattr(self.compressor, name) for name in _option_names(self.compressor)},
             "error_feedback": self.residual,

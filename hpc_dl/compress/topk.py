@@ -106,7 +106,8 @@ class Dgc(Largest):
     2018.
 
     Args:
-        ratio: The fraction of the entries to send.
+        ratio: The fraction of the entries to send. The paper's 0.001 needs a tuned learning rate,
+            ``ramp`` and ``clip``.
         momentum: The momentum of the velocity.
         ramp: The number of warm-up steps. Their four quarters send 25%, 6.25%, 1.6% and 0.4% of
             the entries, but at least ``ratio``.
@@ -114,7 +115,7 @@ class Dgc(Largest):
             its own gradient at ``clip / sqrt(world size)`` before the residual is added.
     """
 
-    ratio: float = 0.001
+    ratio: float = 0.05
     momentum: float = 0.9
     ramp: int = 0
     clip: float = 0.0

@@ -1,6 +1,7 @@
 """Compress the buckets of one reducer, and save and load their compression state."""
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Any, NamedTuple, cast
 
 import numpy as np
@@ -91,6 +92,12 @@ class BucketCompression:
         self._clock = clock
         self._limits = limits
         self.guard = CompressionGuard(comm, limits)
+        self.awaits_commit = False
+        """Whether the caller ends each step with ``commit`` or ``roll_back``."""
+        self._undo: dict[int, Callable[[], None]] = {}
+        """For each bucket with uncommitted changes, the function that restores its state."""
+        self._factors: list[Any] = []
+        """The changes of the loss scale that the states in ``_undo`` have missed."""
 
     def covers(self, bucket: int) -> bool:
         """Return whether a bucket is compressed."""
@@ -106,15 +113,16 @@ class BucketCompression:
         if self._clock is not None:
             self._step = self._clock()
         step = self._step
-        if self.guard.is_suspended(step):
-            sent = exchange.run(buffer, step, wire=bfloat16())
-        else:
-            measured = self.guard.measures(step)
-            sent = exchange.run(buffer, step, measured)
-            if measured and getattr(exchange, "statistics", None) is not None:
-                self.guard.add_resident(exchange)
-            elif measured and exchange.health is not None:
-                self.guard.add(exchange.health, not exchange.memory.is_finite(buffer))
+        is_suspended = self.guard.is_suspended(step)
+        measured = not is_suspended and self.guard.measures(step)
+        with exchange.memory.in_stream():  # Entering it twice would synchronize the device.
+            if self.awaits_commit and exchange.has_state and bucket not in self._undo:
+                self._undo[bucket] = exchange.remember()
+            sent = exchange.run(buffer, step, measured, bfloat16() if is_suspended else None)
+        if measured and getattr(exchange, "statistics", None) is not None:
+            self.guard.add_resident(exchange)
+        elif measured and exchange.health is not None:
+            self.guard.add(exchange.health, not exchange.memory.is_finite(buffer))
         if bucket == max(self._exchanges):  # The last bucket of the step, on every rank.
             self.guard.decide(step)
             self._step = step + 1
@@ -148,6 +156,41 @@ class BucketCompression:
         """Follow a change of the loss scale, between two steps; see ``Exchange.rescale``."""
         for exchange in self._exchanges.values():
             exchange.rescale(factor)
+        if self._undo:
+            self._factors.append(factor)
+
+    @property
+    def has_uncommitted(self) -> bool:
+        """Whether a reduction has changed the state since the last ``commit``."""
+        return bool(self._undo)
+
+    def commit(self) -> None:
+        """Keep the state, because the optimizer has applied the gradients."""
+        self._undo = {}
+        self._factors = []
+
+    def roll_back(self) -> None:
+        """Restore the state of the last ``commit``, because the gradients were discarded.
+
+        The step number and the guard keep counting reductions, as on a rank that has joined.
+        """
+        for bucket, undo in self._undo.items():
+            undo()
+            for factor in self._factors:
+                self._exchanges[bucket].rescale(factor)
+        self.commit()
+
+    @contextmanager
+    def as_committed(self) -> Iterator[None]:
+        """Context manager in which the state is that of the last ``commit``."""
+        redo = {bucket: self._exchanges[bucket].remember() for bucket in self._undo}
+        self.roll_back()
+        try:
+            yield
+        finally:
+            for bucket, restore in redo.items():
+                self._undo[bucket] = self._exchanges[bucket].remember()
+                restore()
 
     def state_dict(self, names: Collection[str] | None = None) -> Saved:
         """Return a copy of the compression state, by parameter.
@@ -223,6 +266,7 @@ class BucketCompression:
         if isinstance(saved, Snapshot):
             saved = saved.state_dict()
         self._exchanges = self._make_exchanges()
+        self.commit()
         self.begin_again()
         self.load_state_dict(saved)
 

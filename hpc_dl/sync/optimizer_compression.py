@@ -8,6 +8,7 @@ import logging
 import math
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping
+from contextlib import ExitStack
 from operator import add
 from typing import TYPE_CHECKING, Any
 
@@ -18,7 +19,7 @@ from hpc_dl.comm.base import uninterrupted, warn_once
 from hpc_dl.comm.protocol import Array
 from hpc_dl.compress import Policy, Scheme, Sparsifier, Unit
 from hpc_dl.core.arrays import Parameter, from_host
-from hpc_dl.errors import OptionError
+from hpc_dl.errors import OptionError, UnsupportedError
 from hpc_dl.sync import Reducer, Saved, Traffic
 from hpc_dl.sync.rank_state import (
     CHOICE_KEY,
@@ -70,7 +71,8 @@ class OptimizerCompression:
         """Parameters whose residual must be flushed; the same on all ranks."""
         self._detached_traffic = Traffic(0, 0, 0.0)
         self._loss: float | None = None
-        self._warned_of_repeat = False
+        self.awaits_commit = False
+        """Whether the caller calls ``commit`` after each update; set it before the first step."""
         self._error = ""
         """The reason why the loaded state is invalid."""
         self.rates = ""
@@ -95,6 +97,7 @@ class OptimizerCompression:
             from hpc_dl.sync.savings import warn_of_low_ratios
 
             warn_of_low_ratios(self._group.comm, reducer)
+            reducer.compression.awaits_commit = self.awaits_commit
         self._reducers[name] = reducer
         if self._loss is not None:
             report_loss([reducer], self._loss)
@@ -115,6 +118,8 @@ class OptimizerCompression:
         missing = [n for n in compressed_names(reducer) if self._holders.get(n) is not reducer]
         if not missing:
             return
+        if reducer.compression is not None:
+            reducer.compression.commit()  # A rollback would discard the states that arrive.
         moved: Saved = {name: self._take_unattached(name) for name in missing}
         for other in self._reducers.values():
             names = set(self._held_by(other)).intersection(missing)
@@ -169,35 +174,56 @@ class OptimizerCompression:
         undecided = self.selector.deciding or self._pending.intersection(names)
         return None if undecided or not self._dense.issuperset(names) else self.policy.cast
 
-    # --- gradients that are compressed again ----------------------------------------
+    def _compressions(self) -> "list[BucketCompression]":
+        return [r.compression for r in self._reducers.values() if r.compression is not None]
+
+    # --- gradients that are applied, discarded or compressed again ------------------
 
     @property
-    def may_warn_of_repeat(self) -> bool:
-        """Whether this rank has yet to warn that a rule's error compounds in repeated passes."""
-        if self._warned_of_repeat or self._group.comm.rank != 0 or not self.policy.lossy:
-            return False
+    def has_uncommitted(self) -> bool:
+        """Whether a reduction has changed the state since the last ``commit``."""
+        return any(compression.has_uncommitted for compression in self._compressions())
+
+    def commit(self) -> None:
+        """Keep the state, because the optimizer has applied the gradients."""
+        for compression in self._compressions():
+            compression.commit()
+
+    def roll_back(self) -> None:
+        """Restore the state of the last ``commit``, because the gradients were discarded."""
+        for compression in self._compressions():
+            compression.roll_back()
+
+    def compounding_scheme(self) -> Scheme | None:
+        """Return a checked scheme in use whose error grows if its result is compressed again."""
+        if not self.policy.checked or not self.policy.lossy:
+            return None
         from hpc_dl.compress.compatibility import error_compounds
 
-        return any(error_compounds(rule.scheme) for rule in self.policy.rules)
+        schemes = (scheme for each in self._compressions() for scheme in each.schemes.values())
+        return next((s for s in schemes if s.checked and error_compounds(s)), None)
 
-    def warn_of_repeat(self, remedy: str) -> None:
-        """Warn once if it harms that a backward pass has added to reduced gradients."""
-        if not self.may_warn_of_repeat:
+    def check_repeat(self, remedy: str) -> None:
+        """Check that the compression tolerates a backward pass that adds to reduced gradients.
+
+        ``auto`` moves to a candidate that does, at the end of this step.
+
+        Raises:
+            UnsupportedError: Its error would grow with each pass.
+        """
+        scheme = self.compounding_scheme()
+        if scheme is None:
             return
-        from hpc_dl.compress.compatibility import error_compounds
+        if self.selector.automatic:
+            self.selector.has_repeats = True
+            return
+        from hpc_dl.compress.compatibility import how_to_allow
 
-        compressions = (r.compression for r in self._reducers.values() if r.compression is not None)
-        schemes = (scheme for each in compressions for scheme in each.schemes.values())
-        scheme = next(filter(error_compounds, schemes), None)
-        if scheme is not None:
-            self._warned_of_repeat = True
-            log.warning(
-                "backward() has added to gradients that were already averaged, so compression=%r "
-                "quantizes the earlier passes again, and its error grows with each one.%s %s",
-                scheme.name,
-                " Each pass also counts as a step of its warm-up." if scheme.warmup else "",
-                remedy,
-            )
+        raise UnsupportedError(
+            f"backward() has added to gradients that were already averaged, so compression="
+            f"{scheme.name!r} would quantize the earlier passes again, and its error would grow "
+            f"with each one. {remedy}, or use compression='bf16'. {how_to_allow(scheme)}"
+        )
 
     # --- agreement ------------------------------------------------------------------
 
@@ -305,11 +331,20 @@ class OptimizerCompression:
         Args:
             moving: Whether the state will be loaded into differently laid out buckets.
         """
-        return self._read_state(moving, lambda compression, names: compression)()
+        with ExitStack() if moving else self._as_committed():
+            return self._read_state(moving, lambda compression, names: compression)()
 
     def snapshot(self) -> Callable[[], Saved]:
         """Copy the state on its device, and return a function that reads it as a ``state_dict``."""
-        return self._read_state(False, lambda compression, names: compression.snapshot(names))
+        with self._as_committed():
+            return self._read_state(False, lambda compression, names: compression.snapshot(names))
+
+    def _as_committed(self) -> ExitStack:
+        """Hide the effect of gradients that await their update, since no checkpoint has them."""
+        stack = ExitStack()
+        for compression in self._compressions():
+            stack.enter_context(compression.as_committed())
+        return stack
 
     def _read_state(
         self, moving: bool, source_of: "Callable[[BucketCompression, set[str]], StateSource]"
@@ -349,6 +384,7 @@ class OptimizerCompression:
             if mismatch := find_size_mismatch(saved, reducer):
                 self.reject_state(mismatch)
                 return
+        self.commit()
         self.selector.load_state_dict(saved)
         self._unattached = {name: state for name, state in saved.items() if name != CHOICE_KEY}
         has_steps = any("step" in state for state in saved.values())
@@ -385,9 +421,8 @@ class OptimizerCompression:
 
     def rescale(self, factor: Any) -> None:
         """Follow a change of the loss scale, between two steps; see ``Exchange.rescale``."""
-        for reducer in self._reducers.values():
-            if reducer.compression is not None:
-                reducer.compression.rescale(factor)
+        for compression in self._compressions():
+            compression.rescale(factor)
         scaled = {name: state for name, state in self._unattached.items() if _FLAT_KEYS & {*state}}
         if scaled and (factor := float(factor)) != 1:
             for name, state in scaled.items():  # Snapshots and the script may share these arrays.

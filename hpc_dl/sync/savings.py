@@ -22,8 +22,8 @@ SHAPE = (1024, 1024)
 TYPICAL = (Unit(tuple(Segment(f"matrix{i}", SHAPE, i << 20) for i in range(6)), 6 << 20),)
 #: The world size for nominal ratios, since some encodings widen with the number of ranks.
 RANKS = 4
-#: The compressors that a warning may recommend, from the least lossy, with their conditions.
-ALTERNATIVES = {"bf16": "", "int8": "", "eden": " with Adam"}
+#: The compressors that a warning may recommend, from the least lossy.
+ALTERNATIVES = ("bf16", "fp8")
 
 _warned: set[tuple[str, int]] = set()
 
@@ -79,17 +79,17 @@ def low_ratio_warning(
     if not getattr(compressor, "fixed", True):
         return (
             f"{subject} sends every worker's entries to all others, so on {size} workers it can "
-            "reach less than half of its ratio on two. Use compression='int8', whose traffic does "
+            "reach less than half of its ratio on two. Use compression='fp8', whose traffic does "
             "not grow with the number of workers"
         )
     if compressor.name == "chunked_topk":
         subject = "each round of strategy='sparseloco'"
         strategy = "strategy='diloco' and "
     remedy = "Use fewer, larger workers, as with hvd.shard_in_node()"
-    for name, condition in ALTERNATIVES.items():
+    for name in ALTERNATIVES:
         better = traffic_ratio(make(name).compressor, size, units, resident)
         if better > 1.1 * ratio:  # A smaller gain is not worth a change.
-            remedy = f"Use {strategy}compression={name!r}{condition}, which reaches {better:.1f}"
+            remedy = f"Use {strategy}compression={name!r}, which reaches {better:.1f}"
             break
     if isinstance(compressor, TensorCodec):
         from hpc_dl.compress.device.tensor_codec import is_immutable  # loads torch

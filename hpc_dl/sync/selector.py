@@ -8,6 +8,7 @@ import numpy as np
 
 from hpc_dl.compress import Policy, policy_of
 from hpc_dl.compress.policy import (
+    DEFAULT_CANDIDATES,
     longest_warmup,
     without_default_warmups,
 )
@@ -20,6 +21,8 @@ if TYPE_CHECKING:
     from hpc_dl.sync.auto.choose import Chooser
 
 log = logging.getLogger("hpc_dl.compress")
+#: Default candidates of earlier releases. A run that has chosen one continues with it.
+_FORMER_CANDIDATES = ("int8", "eden")
 
 
 class CompressionSelector:
@@ -38,11 +41,16 @@ class CompressionSelector:
         self._generation = 0
         """The group's generation at the last choice."""
         self._chooser: Chooser | None = None
+        self.has_repeats = False
+        """Whether a pass has added to reduced gradients, which the choice does not tolerate."""
         if policy.auto is not None:
             from hpc_dl.sync.auto import choose
 
             self._chooser = choose.Chooser(policy.auto, group.counter("compression.auto"))
-            policies = [policy_of(spec) for spec in policy.auto.candidates]
+            specs = policy.auto.candidates
+            if specs == DEFAULT_CANDIDATES:
+                specs += _FORMER_CANDIDATES
+            policies = [policy_of(spec) for spec in ("none", *specs)]
             # A choice has no warm-up if `auto` has returned to it.
             policies += [without_default_warmups(policy) for policy in policies]
             self._candidates = {_spec(policy): policy for policy in policies}
@@ -111,6 +119,26 @@ class CompressionSelector:
             self._adopt(self._candidates[loaded])
         return before.auto is not None or self.policy.rules != before.rules
 
+    def avoid_compounding(self) -> bool:
+        """After ``has_repeats``, adopt the last candidate that tolerates them; see ``decide``."""
+        if not self.has_repeats:
+            return False
+        from hpc_dl.compress.compatibility import error_compounds
+
+        assert self._auto is not None
+        self.has_repeats = False
+        policies = map(policy_of, ("none", *self._auto.candidates))
+        *_, policy = (p for p in policies if not any(error_compounds(r.scheme) for r in p.rules))
+        if self._group.comm.rank == 0:
+            log.info(
+                "compression=auto: backward() adds to averaged gradients, which %s would quantize "
+                "again; from now on: %s",
+                self.policy.rules[0].scheme.name,
+                policy.rules[0].scheme.name if policy.rules else "none",
+            )
+        self._adopt(policy)
+        return True
+
     def state_dict(self) -> Saved:
         """Return the choice as an entry of a saved state, or an empty dict before any choice."""
         chosen = self._chosen or self._loaded
@@ -126,7 +154,7 @@ class CompressionSelector:
                 "the state of compression=auto was saved with the choice %s, which is not among "
                 "the current candidates (%s); choosing again",
                 loaded,
-                "; ".join(self._candidates),
+                "; ".join(_spec(policy_of(spec)) for spec in self._auto.candidates),
             )
         elif self._chosen is not None:
             if loaded != self._chosen:

@@ -145,12 +145,13 @@ class StepEnd:
             end_step(self._group, began, device)
         if flush is not None and self._compression.has_pending_residuals:
             flush()
-        if phases is None:
-            return False
-        first, backward, waited = phases
         selector = self._compression.selector
+        changed = selector.avoid_compounding()
+        if phases is None:
+            return changed
+        first, backward, waited = phases
         selector.note_gradient(first)
-        changed = selector.decide(backward, waited, parameters(), capacity, device)
+        changed |= selector.decide(backward, waited, parameters(), capacity, device)
         if self._recorder is not None:
             self._recorder.note_gradient(first)
             if self._recorder.record_step(backward, waited, parameters, lambda: device):

@@ -16,6 +16,7 @@ from hpc_dl.sync.options import (
     CompressionSpec,
     Gradient,
     GradientOptions,
+    compatible_compression,
     compresses,
     gradient_options,
     host_policy,
@@ -88,7 +89,7 @@ class DistributedGradientTape(tf.GradientTape):
             device_dense: Ignored; accepted for compatibility with Horovod.
             device_sparse: Ignored; accepted for compatibility with Horovod.
             compression: The gradient compression: a spec such as ``"fp16"`` or
-                ``"eden:bits=2"`` (see ``hpc-dl compress list``), a mapping, an object from
+                ``"fp8"`` (see ``hpc-dl compress list``), a mapping, an object from
                 ``hpc_dl.compress``, a list of ``(pattern, compression)`` rules, or a Horovod-style
                 class with ``compress`` and ``decompress``.
             sparse_as_dense: Convert ``tf.IndexedSlices`` to dense tensors before reducing them.
@@ -110,10 +111,10 @@ class DistributedGradientTape(tf.GradientTape):
         # Both tapes share one state, so that either may be entered and exited afterwards.
         object.__setattr__(self, "__dict__", gradtape.__dict__)
         compression = parse_gradient_compression(compression)
-        if compresses(compression) and compression.auto is not None:
-            from hpc_dl.compress.compatibility import UNKNOWN, check_optimizer
+        if compresses(compression):
+            from hpc_dl.compress.compatibility import UNKNOWN
 
-            compression, _ = check_optimizer(UNKNOWN, compression)  # A tape has no optimizer.
+            compression = compatible_compression(UNKNOWN, compression)  # A tape has no optimizer.
         self._hpc_dl_options = gradient_options(
             op,
             compression,

@@ -5,8 +5,9 @@ from typing import Any, NamedTuple
 
 import tensorflow as tf
 
+from hpc_dl.compress.compatibility import OptimizerTraits, family_of
 from hpc_dl.errors import OptionError
-from hpc_dl.sync.options import GradientOptions
+from hpc_dl.sync.options import GradientOptions, compatible_compression
 from hpc_dl.sync.parameters import LocalVariables
 from hpc_dl.tensorflow import host
 from hpc_dl.tensorflow.tape import reduce_gradients
@@ -19,6 +20,12 @@ class _Accumulator(NamedTuple):
 
     total: Any
     passes: Any
+
+
+def _momentum_of(optimizer: Any) -> float:
+    """Return an optimizer's momentum; 0 if it has none, or if only a session can evaluate it."""
+    momentum = getattr(optimizer, "_momentum", 0.0)
+    return float(momentum) if isinstance(momentum, int | float) else 0.0
 
 
 class DistributedV1Optimizer(tf.compat.v1.train.Optimizer):
@@ -40,6 +47,12 @@ class DistributedV1Optimizer(tf.compat.v1.train.Optimizer):
             raise OptionError(
                 f"backward_passes_per_step={backward_passes_per_step!r}; give an integer >= 1"
             )
+        traits = OptimizerTraits(
+            type(optimizer).__name__,
+            family_of(kind.__name__ for kind in type(optimizer).__mro__),
+            _momentum_of(optimizer),
+        )
+        options = options._replace(compression=compatible_compression(traits, options.compression))
         super().__init__(use_locking, name or f"Distributed{type(optimizer).__name__}")
         self._optimizer = self._track_trackable(optimizer, "optimizer")
         self._options = options

@@ -248,7 +248,7 @@ def job_options(
             "--compression",
             default="none",
             show_default=True,
-            metavar="none|fp16|topk:ratio=0.01|auto|...",
+            metavar="none|bf16|fp8|auto|...",
             help="Gradient compression. `hpc-dl compress list` shows the choices.",
         ),
         click.option(

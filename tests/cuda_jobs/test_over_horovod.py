@@ -48,7 +48,7 @@ train("control", dies=False, **OPTIONS)
 
 
 @pytest.mark.parametrize(
-    ("ranks", "options"), [(3, {"compression": "int8", "shard": "optimizer"}), (4, {})], ids=str
+    ("ranks", "options"), [(3, {"compression": "fp8", "shard": "optimizer"}), (4, {})], ids=str
 )
 def test_a_killed_job_resumes_with_the_weights_of_an_uninterrupted_one(launch, ranks, options):
     script = f"OPTIONS = {options}{TRAINING}"

@@ -18,7 +18,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import hpc_dl.torch as hvd
 from hpc_dl.checkpoint import Checkpointer
-from hpc_dl.compress import only
+from hpc_dl.compress import only, unchecked
 from hpc_dl.errors import OptionError, UnsupportedError
 from hpc_dl.sync import parameters, replica_guard
 
@@ -37,9 +37,9 @@ CASES = table("""
     bf16         zero2   local         float32    sgd        no        120
     bf16         zero2   local         float16    adamw      yes       120
     bf16         ddp     reduced       float16    fused      yes       120
-    int8         plain   off           float32    fused      yes       120
-    int8         zero1   local         bfloat16   sgd        no        120
-    int8         ddp     reduced       float16    adamw      no        120
+    fp8          plain   off           float32    fused      yes       120
+    fp8          zero1   local         bfloat16   sgd        no        120
+    fp8          ddp     reduced       float16    adamw      no        120
     eden         plain   off           float32    adamw      no        1005
     eden         plain   reduced       float16    sgd        yes       120
     eden         zero1   local         bfloat16   fused      yes       120
@@ -53,7 +53,7 @@ CASES = table("""
 """)
 #: Each pair that is refused, with the remedy that its error must name.
 REFUSED = [
-    ({"layout": "zero2", "compression": "int8"}, "shard='optimizer'"),
+    ({"layout": "zero2", "compression": "fp8"}, "shard='optimizer'"),
     ({"layout": "zero2", "compression": "eden"}, "shard='optimizer'"),
     ({"layout": "zero2", "compression": "auto"}, "shard='optimizer'"),
     ({"layout": "zero2", "compression": "rules"}, "shard='optimizer'"),
@@ -61,7 +61,7 @@ REFUSED = [
     ({"layout": "zero2", "accumulation": "reduced"}, "backward_passes_per_step"),
 ]
 
-RULES = [("2.weight", "int8"), only("*.bias", "bf16", min_bytes=0, min_ndim=0), ("*", "eden")]
+RULES = [("2.weight", "fp8"), only("*.bias", "bf16", min_bytes=0, min_ndim=0), ("*", "eden")]
 SHARD = {"plain": None, "zero1": "optimizer", "zero2": "gradients"}
 OPTIMIZERS = {
     "sgd": functools.partial(torch.optim.SGD, lr=0.1, momentum=0.9),
@@ -105,6 +105,8 @@ class Training:
             device.type, 256, growth_interval=37, enabled=case.precision == "float16"
         )
         compression = RULES if case.compression == "rules" else case.compression
+        if case.is_unchecked:
+            compression = unchecked(compression)
         self.tracked = {"scaler": self.scaler}
         if case.layout == "ddp":
             self.model = DistributedDataParallel(self.model)

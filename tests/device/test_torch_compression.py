@@ -390,11 +390,10 @@ def test_auto_compresses_on_a_slow_link(hook, device, link, host_collectives):
 @pytest.mark.parametrize(
     ("chosen", "ratio", "hook"),
     [
-        *(("none", 1, False), ("bf16", 2, False), ("int8", 4, False)),
-        *(("eden", 20, False), ("eden", 20, True)),
+        *(("none", 1, False), ("bf16", 2, False), ("fp8", 4, False)),
+        ("fp8", 4, True),
         pytest.param("none", 1, True, marks=pytest.mark.slow),
         pytest.param("bf16", 2, True, marks=pytest.mark.slow),
-        pytest.param("int8", 4, True, marks=pytest.mark.slow),
     ],
 )
 def test_auto_with_adam_times_all_candidates_and_trains_on_with_each(

@@ -272,7 +272,7 @@ def test_optimizer_state_is_broadcast_from_the_device(all_on_device, device, cou
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("compression", ["none", "int8"])
+@pytest.mark.parametrize("compression", ["none", "fp8"])
 @pytest.mark.parametrize("options", [{}, {"strategy": "diloco:every=2"}], ids=str)
 def test_a_commit_stays_on_the_device(options, compression, device, counted):
     training = Training(device, "adam", compression=compression, **options).run(0, 3)

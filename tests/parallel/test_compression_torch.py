@@ -1,6 +1,7 @@
 """Compressed gradients in torch on real ranks; true for any number of them."""
 
 import copy
+from contextlib import nullcontext
 
 import numpy as np
 import pytest
@@ -12,11 +13,12 @@ from torch_training import equal_on_all_ranks, furthest, linear_loss, train_shar
 import hpc_dl.torch as hvd
 from hpc_dl.compress import Auto, Limits, error_feedback, make, only, policy_of, unchecked
 from hpc_dl.data import digits
-from hpc_dl.errors import MismatchError, OptionError
+from hpc_dl.errors import MismatchError, OptionError, UnsupportedError
 from hpc_dl.jobs.training import Session, TrainingPlan
 from hpc_dl.jobs.training.torch_loop import Learner, fit
 from hpc_dl.observe import Run
 from hpc_dl.reduce import reshard
+from hpc_dl.sync.rank_state import CHOICE_KEY
 from hpc_dl.testing.same import assert_same_bytes
 
 pytestmark = [
@@ -218,7 +220,7 @@ def test_accumulated_gradients_are_compressed_once(spec):
 
 
 @pytest.mark.parametrize(
-    ("spec", "passes_per_step", "warns"),
+    ("spec", "passes_per_step", "is_refused"),
     [
         ("eden:warmup=0", 1, True),
         ("eden", 1, True),  # already in the warm-up, which the passes shorten
@@ -228,16 +230,15 @@ def test_accumulated_gradients_are_compressed_once(spec):
         ([("nothing", "eden")], 1, False),
     ],
 )
-def test_quantizing_a_gradient_again_warns_once(spec, passes_per_step, warns, caplog):
+def test_quantizing_a_gradient_again_is_refused(spec, passes_per_step, is_refused):
     net = network()
-    optimizer = wrapped(net, unchecked(spec), 0.1, backward_passes_per_step=passes_per_step)
-    for step in range(2):
-        optimizer.zero_grad()
+    optimizer = wrapped(net, spec, 0.1, backward_passes_per_step=passes_per_step)
+    refusal = pytest.raises(UnsupportedError, match="Set backward_passes_per_step")
+    with refusal if is_refused and hvd.size() > 1 else nullcontext():
         for _ in range(3):
-            loss_of(net, step, hvd.rank()).backward()
-        optimizer.step()
-    expected = warns and hvd.rank() == 0 and hvd.size() > 1
-    assert caplog.text.count("Set backward_passes_per_step") == expected
+            loss_of(net, 0, hvd.rank()).backward()
+    optimizer.step()  # A script that catches the error still has equal replicas.
+    assert equal_on_all_ranks(net)
 
 
 def test_the_sum_is_the_average_times_the_ranks(device):
@@ -628,3 +629,18 @@ def test_gradients_too_small_to_be_compressed_have_momentum_all_the_same(spec):
 
     assert furthest(train(0.0, compression=spec), train(0.9)) < 1e-5
     assert furthest(train(0.0), train(0.9)) > 1e-2
+
+
+def test_auto_leaves_a_choice_that_would_quantize_earlier_passes_again(monkeypatch):
+    let_auto_choose(monkeypatch, lambda: [policy_of("fp8")], every=2)
+    net = network()
+    optimizer = wrapped(net, "auto", lr=0.01)
+    take(net, optimizer, range(4))
+    assert str(optimizer.compression_state()[CHOICE_KEY]["chosen"]).startswith("fp8")
+    for step in range(2):
+        optimizer.zero_grad()
+        for _ in range(2):
+            loss_of(net, step, hvd.rank()).backward()
+        optimizer.step()
+    assert str(optimizer.compression_state()[CHOICE_KEY]["chosen"]).startswith("bf16")
+    assert equal_on_all_ranks(net)

@@ -19,7 +19,7 @@ import hpc_dl.torch as hvd
 from hpc_dl.checkpoint import Checkpointer
 from hpc_dl.comm.choice import default_backend
 from hpc_dl.compress import policy_of
-from hpc_dl.errors import OptionError, ReplicaDivergenceError
+from hpc_dl.errors import OptionError, ReplicaDivergenceError, UnsupportedError
 
 pytestmark = [
     pytest.mark.ranks(2),
@@ -168,7 +168,7 @@ def test_a_step_with_an_infinite_gradient_leaves_no_trace(device):
 
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("set_to_none", [True, False])
-def test_quantizing_a_gradient_again_warns_once(mode, set_to_none, caplog):
+def test_quantizing_a_gradient_again_is_refused(mode, set_to_none):
     model, optimizer, _ = make("eden:warmup=0", MODES[mode])
     take(model, optimizer, [0])
     for step in range(3):
@@ -180,33 +180,46 @@ def test_quantizing_a_gradient_again_warns_once(mode, set_to_none, caplog):
             model(step).backward()
         model(step).backward()
         optimizer.step()
-    assert "no_sync()" not in caplog.text
-    for step in range(2):
-        optimizer.zero_grad(set_to_none)
-        for _ in range(2):
+    optimizer.zero_grad(set_to_none)
+    model(0).backward()
+    if hvd.size() > 1:
+        with pytest.raises(UnsupportedError, match=r"no_sync\(\)"):
+            model(0).backward()
+
+
+@pytest.mark.parametrize("clear", ["none", "in place", "data"])
+def test_discarded_gradients_leave_no_trace(clear):
+    def zero_grad():
+        if clear != "data":
+            optimizer.zero_grad(clear == "none")
+        for p in model.parameters():
+            if p.grad is not None:
+                p.grad.data.zero_()
+
+    models = []
+    for discards in (False, True):
+        model, optimizer, _ = make("topk:ratio=0.05")
+        take(model, optimizer, [0, 1])  # DDP rebuilds its buckets in the second pass.
+        for step in range(2, 5):
+            if discards:  # A generator's loss passes through its discriminator.
+                model(9).backward()
+            zero_grad()
             model(step).backward()
-        optimizer.step()
-    assert caplog.text.count("no_sync()") == (hvd.rank() == 0 and hvd.size() > 1)
+            optimizer.step()
+        models.append(list(model.parameters()))
+    torch.testing.assert_close(*models, rtol=0, atol=0)
 
 
-def test_a_pass_after_the_update_gets_no_warning(caplog):
+def test_a_pass_after_the_update_is_no_repeat():
     model, optimizer, _ = make("eden:warmup=0")
     for step in range(3):
-        optimizer.zero_grad()
+        for p in model.parameters():
+            if p.grad is not None:
+                p.grad.data.zero_()
         model(step).backward()
         optimizer.step()
         model(step).backward()  # A generator's loss passes through its discriminator.
-    assert "no_sync()" not in caplog.text
-
-
-def test_gradients_that_are_cleared_through_data_get_no_warning(caplog):
-    model, optimizer, _ = make("eden:warmup=0")
-    for step in range(3):
-        model(step).backward()
-        optimizer.step()
-        for p in model.parameters():
-            p.grad.data.zero_()
-    assert "no_sync()" not in caplog.text
+    assert equal_on_all_ranks(model)
 
 
 @pytest.mark.parametrize("stored", [None, 0, 3])
@@ -432,7 +445,7 @@ def test_an_optimizer_of_master_weights_is_accepted_with_a_warning(caplog):
 def test_auto_suits_the_strictest_optimizer_or_an_unknown_one(kinds):
     optimizers = [getattr(torch.optim, kind)([torch.zeros(2, 2)]) for kind in kinds]
     policy = sys.modules[hvd.comm_hook.__module__]._compatible(policy_of("auto"), optimizers, False)
-    assert policy.auto.candidates == ("none", "bf16", "int8")
+    assert policy.auto.candidates == ("none", "bf16", "fp8")
 
 
 def test_the_state_of_another_model_is_refused():

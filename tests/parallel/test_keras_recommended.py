@@ -37,9 +37,9 @@ CASES = table("""
     bf16         zero1   local         float16    sgd        no        xla         120
     bf16         zero2   off           bfloat16   adamw      no        xla         120
     bf16         zero2   local         float32    sgd        yes       tensorflow  120
-    int8         plain   local         float32    adamw      no        xla         120
-    int8         zero1   off           bfloat16   sgd        yes       tensorflow  120
-    int8         zero1   local         float16    adamw      yes       torch       120
+    fp8          plain   local         float32    adamw      no        xla         120
+    fp8          zero1   off           bfloat16   sgd        yes       tensorflow  120
+    fp8          zero1   local         float16    adamw      yes       torch       120
     eden         plain   off           bfloat16   adamw      no        xla         1005
     eden         zero1   off           float16    adamw      yes       tensorflow  120
     eden         zero1   local         float32    sgd        yes       torch       120
@@ -47,7 +47,7 @@ CASES = table("""
     auto         plain   local         float32    sgd        yes       xla         120
     auto         zero1   local         bfloat16   adamw      no        torch       150
 """)
-REFUSED = [{"layout": "zero2", "compression": name} for name in ("int8", "eden", "auto")]
+REFUSED = [{"layout": "zero2", "compression": name} for name in ("fp8", "eden", "auto")]
 
 SHARD = {"plain": None, "zero1": "optimizer", "zero2": "gradients"}
 POLICIES = {"float32": "float32", "bfloat16": "mixed_bfloat16", "float16": "mixed_float16"}

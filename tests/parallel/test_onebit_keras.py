@@ -251,6 +251,7 @@ def test_scaling_or_accumulating_momentum_is_refused():
         (lambda: keras.optimizers.SGD(0.1, momentum=0.9), "dgc"),
         (lambda: keras.optimizers.Adam(), "onebit"),
         (lambda: keras.optimizers.Nadam(), "dgc"),
+        (lambda: keras.optimizers.AdamW(), "int8"),
         (lambda: keras.optimizers.LossScaleOptimizer(keras.optimizers.RMSprop()), "demo"),
         (lambda: keras.optimizers.SGD(0.1), "topk:error_feedback=off"),
     ],

@@ -122,8 +122,8 @@ class Training:
     [
         "compression=none",
         "ddp",
-        pytest.param("compression=int8", marks=slow),
-        pytest.param("compression=powersgd", marks=slow),
+        pytest.param("compression=fp8", marks=slow),
+        pytest.param("compression=powersgd:rank=8", marks=slow),
         pytest.param("shard=optimizer", marks=slow),
         pytest.param("shard=gradients", marks=slow),
         pytest.param("strategy=local_sgd:every=4", marks=slow),
@@ -185,7 +185,7 @@ def test_an_error_after_a_divergence_causes_a_rollback(folder, monkeypatch, how,
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("options", [{}, {"compression": "int8"}], ids=str)
+@pytest.mark.parametrize("options", [{}, {"compression": "fp8"}], ids=str)
 def test_a_rollback_removes_a_parameter_group_from_the_reduction(folder, options):
     def run(checkpoint):
         training = Training("plain")

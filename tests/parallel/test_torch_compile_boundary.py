@@ -40,7 +40,7 @@ OPTIONS = {
     "plain": {},
     "accumulation": {"backward_passes_per_step": 2},
     "bf16": {"compression": "bf16"},
-    "int8": {"compression": "int8"},
+    "fp8": {"compression": "fp8"},
     "powersgd": {"compression": "powersgd"},
     "own compressor": {"compression": Halves},
     "zero-1": {"shard": "optimizer"},
@@ -108,7 +108,7 @@ def train(device, prepare, options, gathers=False):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("feature", slow_except(ALL, "int8", "zero-2", "diloco", "gather"))
+@pytest.mark.parametrize("feature", slow_except(ALL, "fp8", "zero-2", "diloco", "gather"))
 def test_a_whole_compiled_step(device, feature):
     how = OPTIONS.get(feature, OPTIONS["zero-1"]), feature not in OPTIONS
     with watching_dynamo() as seen:
@@ -119,7 +119,7 @@ def test_a_whole_compiled_step(device, feature):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("feature", ["plain", "int8", "zero-1", "zero-2", "local_sgd"])
+@pytest.mark.parametrize("feature", ["plain", "fp8", "zero-1", "zero-2", "local_sgd"])
 def test_a_compiled_update_has_few_more_graph_breaks_and_stays_compiled(device, feature):
     def run(optimizer, net):
         graphs = []

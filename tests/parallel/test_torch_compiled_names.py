@@ -81,7 +81,7 @@ def exported_names(folder):
 
 
 OPTIONS = [
-    {"compression": [only("*", "powersgd:rank=1,warmup=0", min_bytes=0)]},
+    {"compression": [only("*", "powersgd:rank=1,warmup=0,unchecked=true", min_bytes=0)]},
     {"shard": "optimizer"},
     {"strategy": "local_sgd:every=3"},
 ]

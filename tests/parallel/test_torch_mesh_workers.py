@@ -353,6 +353,6 @@ def test_options_that_do_not_fit_are_refused(ranks):
     run = Run("shard", ranks, DILOCO).finish()
     parameters = list(run.model.parameters())
     with pytest.raises(OptionError, match=r"\(compression=...\): parallelize\(strategy='diloco'"):
-        hvd.DistributedOptimizer(*adamw(parameters), compression="int8")
+        hvd.DistributedOptimizer(*adamw(parameters), compression="fp8")
     with pytest.raises(OptionError, match="give it a separate optimizer"):
         hvd.DistributedOptimizer(*adamw([*parameters, nn.Parameter(torch.ones(1))]))

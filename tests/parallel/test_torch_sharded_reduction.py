@@ -86,7 +86,7 @@ def test_a_model_that_is_converted_before_its_first_step_is_refused():
 @several
 def test_only_whole_gradients_can_be_compressed_by_a_scheme():
     with pytest.raises(OptionError, match="other compressors need full gradients"):
-        train(net := model(), optimizer_of(net, shard="gradients", compression="topk"))
+        train(net := model(), optimizer_of(net, shard="gradients", compression="fp8"))
 
 
 @pytest.mark.slow

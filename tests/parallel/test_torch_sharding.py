@@ -232,7 +232,7 @@ def test_models_of_several_types_are_saved_as_before():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("compression", ["fp16", "powersgd:rank=2"])
+@pytest.mark.parametrize("compression", ["fp16", "powersgd:rank=2,unchecked=true"])
 def test_gradients_may_be_compressed(compression, device):
     nets = [model(device), model(device)]
     for net, shard in zip(nets, (None, "optimizer"), strict=True):

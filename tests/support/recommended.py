@@ -21,7 +21,7 @@ RESUMED_STEPS = 10
 #: A clipping threshold that shortens every step.
 MAX_NORM = 0.1
 #: The factor by which each compression cuts the bytes of two such layers.
-RATIOS = {"none": 1, "bf16": 2, "int8": 3.9, "eden": 18, "rules": 6.3}
+RATIOS = {"none": 1, "bf16": 2, "fp8": 3.9, "eden": 18, "rules": 6.3}
 #: The relative error of an update that is computed in each precision, or sent in each format.
 ERRORS = {
     "float32": 0.001,
@@ -29,7 +29,7 @@ ERRORS = {
     "float16": 0.01,
     "none": 0,
     "bf16": 0.01,
-    "int8": 0.03,
+    "fp8": 0.05,
     "eden": 0.5,
     "rules": 0.5,
 }
@@ -49,7 +49,12 @@ class Case(SimpleNamespace):
         """The compression that is in effect at the end; see ``prefer_the_last_candidate``."""
         if self.compression != "auto":
             return self.compression
-        return "int8" if self.optimizer == "sgd" else "eden"
+        return "bf16" if self.accumulation == "reduced" else "fp8"
+
+    @property
+    def is_unchecked(self):
+        """Whether the case quantizes earlier passes again, which is refused by default."""
+        return self.accumulation == "reduced" and self.compression in ("fp8", "eden", "rules")
 
     @property
     def passes(self):
@@ -152,10 +157,8 @@ def assert_only_expected_warnings(case, caplog):
     The guard warns if it suspends compression, and a resume if it drops a residual.
     """
     expected = set()
-    if case.compression in ("eden", "rules") and case.optimizer == "sgd":
-        expected.add("Use 'int8' unless")
-    if case.scheme in ("eden", "rules") and case.accumulation == "reduced":
-        expected.add("quantizes the earlier passes again")
+    if case.compression in ("eden", "rules") and case.optimizer == "sgd" and not case.is_unchecked:
+        expected.add("Use 'fp8' unless")
     # Other loggers also warn of a slow rank or disk, which depends on the machine's load.
     records = [r for r in caplog.records if r.name in ("hpc_dl.compress", "hpc_dl.omissions")]
     logged = [r.getMessage() for r in records if r.levelno >= logging.WARNING]

@@ -11,6 +11,7 @@ import shutil
 import socket
 import sys
 from pathlib import Path
+from unittest import mock
 
 import numpy as np
 
@@ -128,6 +129,36 @@ def optimizer(folder, seed, compression=None, **options):
     return trace
 
 
+def auto(folder, seed):
+    """Train with `compression="auto"`, which chooses as on a very slow network."""
+    import torch
+
+    import hpc_dl.torch as hvd
+    from hpc_dl.compress import Auto
+    from hpc_dl.sync.auto import choose
+
+    hvd.init()
+    torch.manual_seed(seed)
+    model = torch.nn.Linear(128, 128, bias=False)  # the smallest that the default rules compress
+    sgd = torch.optim.SGD(model.parameters(), 1.0)
+    wrapped = hvd.DistributedOptimizer(sgd, model.named_parameters(), compression=Auto(steps=1))
+    with (
+        mock.patch.object(choose, "best", lambda predictions, gain: predictions[-1]),
+        mock.patch.object(choose.Chooser, "_untimed_cast", return_value=None),
+        Checkpointer(folder, every_steps=SAVED_STEP) as checkpoint,
+    ):
+        done = checkpoint.track(model=model, optimizer=wrapped).restore() or 0
+        trace = [model.weight[0, :8].tolist()]
+        for step in range(done + 1, STEPS + 1):
+            gradient = np.random.default_rng([step, hvd.rank()]).normal(size=(128, 128))
+            wrapped.zero_grad()
+            (model.weight * torch.from_numpy(gradient)).sum().backward()
+            wrapped.step()
+            trace.append(model.weight[0, :8].tolist())
+            checkpoint.step(step)
+    return trace
+
+
 def lightning(folder, seed):
     """Fit a LightningModule on shuffled batches."""
     import lightning.pytorch as pl
@@ -209,6 +240,7 @@ PROGRAMS = {
     "topk": _with(compression="topk:ratio=0.25"),
     "eden": _with(compression="eden"),
     "eden_warmup": _with(compression="eden:warmup=2"),
+    "auto": auto,
     "delayed": _with(strategy="allreduce:delayed=1"),
     "diloco": _with(strategy="diloco:every=3,lr=0.7,momentum=0.9"),
     "post_local": _with(strategy="post_local:every=2,start=7"),

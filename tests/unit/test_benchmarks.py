@@ -57,7 +57,7 @@ def test_the_tasks_of_edens_warmup_have_adams_defaults_and_show_the_norm(load: A
     outcomes = {run: bench.Outcome(1.0, 1.0, 1e6, norm=1.5) for run in runs}
     assert len(outcomes) == 3 * len(methods)
     rows = bench.table("rare-classes", 2, bench.points("rare-classes", 2, methods, outcomes)).rows
-    names = ["allreduce", "eden:warmup=0", "eden", "eden, int8 for the head"]
+    names = ["allreduce", "eden:warmup=0", "eden", "eden, fp8 for the head"]
     assert [(row[0], row[-1]) for row in rows] == [(name, "1.50") for name in names]
 
 

@@ -60,8 +60,8 @@ def stays_on_device(compressor: Compressor, rank: int) -> bool:
     if rank == 0:
         _warn_once(
             f"compression {compressor.name!r} has no kernels for accelerators (with these "
-            "options), so its gradients are copied to the host and back in every step; bf16, "
-            "int8 and eden stay on the device"
+            "options), so its gradients are copied to the host and back in every step; bf16 "
+            "and fp8 stay on the device"
         )
     return False
 

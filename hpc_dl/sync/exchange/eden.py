@@ -22,6 +22,9 @@ from hpc_dl.sync.traffic import allreduce_bytes
 class EdenExchange(ShardedExchange):
     """Exchanges a bucket on the host. Subclasses replace the kernels and the two collectives."""
 
+    _changing = (*ShardedExchange._changing, "_magnitudes")
+    has_state = True  # Even without error feedback, the magnitudes follow the gradients.
+
     def __init__(self, *args: Any):
         super().__init__(*args)
         self._codec = cast(Eden, self.scheme.compressor)

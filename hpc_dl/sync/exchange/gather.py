@@ -33,6 +33,8 @@ class GatherExchange(ShardedExchange):
     single NaN, which reaches all ranks with the sums.
     """
 
+    _changing = (*ShardedExchange._changing, "_has_server_residual")
+
     def __init__(self, *args: Any, **options: Any):
         super().__init__(*args, **options)
         self._sparsifier = cast(Sparsifier, self.scheme.compressor)

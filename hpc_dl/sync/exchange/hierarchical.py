@@ -87,6 +87,8 @@ def find_node_split(comm: Communicator, device: Any = None) -> NodeSplit | None:
 class HierarchicalExchange(Exchange):
     """Runs another exchange between nodes, on this rank's slice of its node's sum."""
 
+    _changing = (*Exchange._changing, "_carry")
+
     def __init__(
         self,
         comm: Communicator,
@@ -164,6 +166,22 @@ class HierarchicalExchange(Exchange):
         if self._carry is not None:
             bucket += self._carry
             self._carry = None
+
+    @property
+    def has_state(self) -> bool:
+        """Whether this exchange or the inner one has a state."""
+        return super().has_state or self._inner.has_state
+
+    def remember(self) -> Callable[[], None]:
+        """Copy the state, including that of the slice; see ``Exchange.remember``."""
+        restore_own = super().remember()
+        restore_inner = self._inner.remember()
+
+        def restore() -> None:
+            restore_own()
+            restore_inner()
+
+        return restore
 
     def set_warmup(self, steps: int) -> None:
         """Replace the warm-up, of the inner exchange too."""

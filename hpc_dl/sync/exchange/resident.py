@@ -10,6 +10,7 @@ to the final all-gather carries a flag that says whether its values were finite.
 
 from abc import abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Any, cast
 
 import numpy as np
@@ -182,6 +183,10 @@ class ResidentExchange(Exchange):
                 residuals[key].store_if(flag, value)
             else:
                 torch.where(flag, value, plain[key], out=plain[key])
+
+    def remember(self) -> Callable[[], None]:
+        """Clone the state on the device, and return a function that restores it in place."""
+        return partial(self.restore_state, self.clone_state())
 
     def clone_state(self) -> Tensors:
         """Return clones of the state, on the device."""
@@ -569,6 +574,10 @@ class ResidentHierarchicalExchange(HierarchicalExchange, ResidentExchange):
 
     def _plain_state(self) -> Tensors:
         return super()._plain_state() | ({} if self._carry is None else {"carry": self._carry})
+
+    def remember(self) -> Callable[[], None]:
+        """Clone the state on the device; ``clone_state`` already includes that of the slice."""
+        return ResidentExchange.remember(self)
 
     def clone_state(self) -> Tensors:
         """Return clones of the state, which include the residuals of the slice."""

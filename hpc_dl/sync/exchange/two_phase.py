@@ -57,6 +57,7 @@ class ShardedExchange(Exchange):
 
     _shards: list[tuple[int, int]]
     _server: Residual | None
+    _changing = (*Exchange._changing, "_server")
 
     def _make_shards(self, align: int = 1, summed: bool = True) -> None:
         """Split the bucket between the ranks.

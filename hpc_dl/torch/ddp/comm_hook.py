@@ -4,7 +4,7 @@ Usage::
 
     model = torch.nn.parallel.DistributedDataParallel(model)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    model.register_comm_hook(*hvd.comm_hook("eden", model=model, optimizer=optimizer))
+    model.register_comm_hook(*hvd.comm_hook("fp8", model=model, optimizer=optimizer))
 
 During backward, DDP calls the hook with each full bucket, in the same order on all ranks, and waits
 for the results at the end. On the CPU a background thread reduces the bucket. On an accelerator the
@@ -112,7 +112,7 @@ def comm_hook(
         OptionError: If the compression is unknown, or does not converge with any optimizer, or if
             ``model`` or ``optimizer`` has the wrong type.
 
-    >>> state, hook = comm_hook(compression="eden")
+    >>> state, hook = comm_hook(compression="fp8")
     >>> # model.register_comm_hook(state, hook)
     """
     return CommHookState(compression, guard, model=model, optimizer=optimizer), reduce_bucket
@@ -190,6 +190,7 @@ class CommHookState:
                 model.find_unused_parameters,
                 partial(_excludes_joined, weakref.ref(model)),
             )
+            self._reduction.follow_updates(optimizers)
         return self._reduction
 
     def register_fsdp(self, model: torch.nn.Module, process_group: dist.ProcessGroup) -> None:
@@ -229,7 +230,7 @@ class CommHookState:
         if self._policy.auto is not None:
             raise OptionError(
                 "compression='auto' measures steps of DistributedDataParallel; for a sharded model "
-                "name a scheme, such as 'bf16' or 'eden'"
+                "name a scheme, such as 'bf16' or 'fp8'"
             )
 
     def _begin(
@@ -422,12 +423,7 @@ def _compatible(
     Args:
         speaks: Whether this rank logs the warnings.
     """
-    every = [traits_of(optimizer) for optimizer in optimizers]
-    if policy.auto is not None:
-        # Only the default list of candidates is narrowed, so the strictest optimizer goes first.
-        every = every or [compatibility.UNKNOWN]
-        every.sort(key=lambda traits: len(compatibility.default_candidates(traits.family)))
-    for traits in every:
+    for traits in map(traits_of, optimizers):
         policy, warnings = compatibility.check_optimizer(traits, policy)
         for text in warnings if speaks else ():
             log.warning("%s", text)

@@ -9,12 +9,13 @@ import sys
 import time
 import weakref
 from collections.abc import Callable, Iterator, Sequence
-from functools import partial
+from functools import cache, partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 import torch
 import torch.distributed as dist
+from torch.optim.optimizer import register_optimizer_step_post_hook
 from torch.utils.hooks import RemovableHandle
 
 from hpc_dl.comm import Communicator, Op, SerialCommunicator
@@ -24,7 +25,6 @@ from hpc_dl.compress import Policy
 from hpc_dl.compress.device import stays_on_device
 from hpc_dl.core.arrays import Bucket, BucketLayout, Parameter, host_view, is_host_device
 from hpc_dl.core.arrays.gpus import DeviceTimer, refuse_capture
-from hpc_dl.core.patches import at_end_of_backward
 from hpc_dl.errors import OptionError
 from hpc_dl.sync import Reducer, Saved, Traffic
 from hpc_dl.sync.bucket_compression import BucketCompression
@@ -35,6 +35,7 @@ from hpc_dl.sync.reducer import BucketPlan, plan_buckets
 from hpc_dl.sync.step_end import StepEnd
 from hpc_dl.sync.traffic import allreduce_bytes, sum_traffic
 from hpc_dl.torch.compression import CASTS
+from hpc_dl.torch.memory import to_dense
 from hpc_dl.torch.parameters import NamedParameters
 from hpc_dl.torch.patches import follow_loss_scale
 from hpc_dl.torch.sync.buckets import as_tensor, described, device_buffer
@@ -239,65 +240,90 @@ def connect(process_group: dist.ProcessGroup) -> Communicator:
     return _communicators[process_group]
 
 
-class RepeatedPassCheck:
-    """Warns if a backward pass adds to averaged gradients, which the hook then compresses again.
+class PassWatch:
+    """Finds out whether the script applies averaged gradients, discards them, or adds to them.
 
-    DDP does not tell its hook where a step ends, so this watches whether the script has cleared one
-    gradient. It is the first to become ready, because bucket views share their version counter.
+    DDP does not tell its hook where a step ends, so this observes the optimizers, and whether the
+    script has cleared one gradient. That is the first to become ready, so no bucket precedes it.
     """
 
-    def __init__(self, compression: OptimizerCompression):
+    def __init__(self, compression: OptimizerCompression, named: NamedParameters):
         self._compression = compression
+        self._ids = {id(p) for _, p in named}
         self._parameter: torch.Tensor | None = None
         self._hook: RemovableHandle | None = None
-        self._averaged: tuple[weakref.ref[torch.Tensor], int, int] | None = None
-        """The gradient after the last reduction, its version, and that of the parameter."""
-        self._is_done = False
+        self._is_averaged = False
+        """Whether gradients were averaged since the last update."""
+        self._has_joined = False
+        _all_watches().add(self)
 
     def watch(self, p: torch.Tensor) -> None:
-        """Watch a parameter from the end of this backward pass on."""
-        if self._is_done or not self._compression.may_warn_of_repeat:
-            return
+        """Check the gradient of a parameter in the next pass, unless an update comes first."""
         if torch._C._current_graph_task_id() == -1:  # DDP's `join()` has called the hook.
+            self._is_averaged = False
+            self._has_joined = True
             return
-        # DDP writes its results in a callback that it queues later than this one.
-        at_end_of_backward(lambda: at_end_of_backward(partial(self._record, p)))
-
-    def _record(self, p: torch.Tensor) -> None:
+        self._is_averaged = True
         if p is not self._parameter:
             if self._hook is not None:
                 self._hook.remove()
             self._parameter = p
-            self._hook = p.register_hook(_WeakHook(self._check))
-        grad = p.grad
-        self._averaged = None if grad is None else (weakref.ref(grad), grad._version, p._version)
+            self._hook = p.register_hook(_WeakHook(self._before_accumulation))
 
-    def _check(self) -> None:
-        averaged = self._averaged
-        self._averaged = None
-        p = self._parameter
-        if averaged is None or p is None or (grad := p.grad) is None:
+    def is_updated_by(self, optimizer: torch.optim.Optimizer) -> bool:
+        """Return whether an optimizer holds any of the model's parameters."""
+        return any(id(p) in self._ids for group in optimizer.param_groups for p in group["params"])
+
+    def after_step(self, optimizer: torch.optim.Optimizer) -> None:
+        """Commit the compression state if an optimizer has updated the model."""
+        if self.is_updated_by(optimizer):
+            self._is_averaged = False
+            self._compression.commit()
+
+    def _before_accumulation(self, _: torch.Tensor) -> None:
+        compression = self._compression
+        is_averaged = self._is_averaged
+        self._is_averaged = False
+        if self._has_joined:  # The other ranks have applied what this one has sent meanwhile.
+            self._has_joined = False
+            compression.commit()
+        if not is_averaged:
             return
-        # A pass after the update belongs to another step, as that of a GAN's generator does.
-        if averaged[0]() is grad and averaged[1:] == (grad._version, p._version):
-            # `grad.data.zero_()` keeps the version. Only one such check may wait for the device.
-            self._is_done = True
-            if grad.any():
-                self._compression.warn_of_repeat("Run all passes but the last under no_sync()")
+        if compression.has_uncommitted or compression.compounding_scheme() is not None:
+            assert self._parameter is not None
+            grad = self._parameter.grad
+            # Only the values reveal `grad.data.zero_()`. A plain loop never gets here.
+            if grad is None or not to_dense(grad).any():
+                compression.roll_back()
+            else:
+                compression.check_repeat("Run all passes but the last under no_sync()")
+
+
+@cache
+def _all_watches() -> weakref.WeakSet[PassWatch]:
+    """Return the watches that are told of every optimizer's steps, including later optimizers'."""
+    watches = weakref.WeakSet[PassWatch]()
+
+    def after_step(optimizer: torch.optim.Optimizer, *_: object) -> None:
+        for watch in list(watches):
+            watch.after_step(optimizer)
+
+    register_optimizer_step_post_hook(after_step)
+    return watches
 
 
 class _WeakHook:
-    """A tensor hook that calls a method, and does not keep its object alive."""
+    """A hook that calls a method, and does not keep its object alive."""
 
     #: Saving or copying the parameter drops this hook, without a warning.
     __torch_unserializable__ = True
 
-    def __init__(self, method: Callable[[], None]):
+    def __init__(self, method: Callable[..., None]):
         self._method = weakref.WeakMethod(method)
 
-    def __call__(self, gradient: torch.Tensor) -> None:
+    def __call__(self, *arguments: object) -> None:
         if (method := self._method()) is not None:
-            method()
+            method(*arguments)
 
 
 class DdpReduction:
@@ -329,7 +355,7 @@ class DdpReduction:
         self._group, self._process_group = Group(connect(process_group)), process_group
         self._compression = OptimizerCompression(self._group, policy)
         follow_loss_scale(self._compression, (p for _, p in named))
-        self._repeats = RepeatedPassCheck(self._compression)
+        self._passes: PassWatch | None = None
         self._guard = DeferredReplicaGuard(self._group, guard)
         self._may_lack = may_lack
         self._excludes_joined = excludes_joined
@@ -350,6 +376,18 @@ class DdpReduction:
         if not is_host_device(device) and host_runs_ahead(self._group.comm):
             self._timer = DeviceTimer(device)
 
+    def follow_updates(self, optimizers: Sequence[torch.optim.Optimizer]) -> None:
+        """Tell applied gradients from discarded ones, if an optimizer holds the parameters.
+
+        Updates by hand or through master copies are invisible, so every reduction then counts.
+        """
+        if self._compression.policy.is_dense_or_cast:
+            return
+        passes = PassWatch(self._compression, self._named)
+        if any(map(passes.is_updated_by, optimizers)):
+            self._passes = passes
+            self._compression.awaits_commit = True
+
     def start(self, bucket: GradBucket) -> Result:
         """Start averaging a bucket in place.
 
@@ -364,8 +402,8 @@ class DdpReduction:
             self._update_saved_buckets()
             self._compare_replicas()
             self._divisor = self._count_ranks()
-            if self._reduces:
-                self._repeats.watch(parameters[0])
+            if self._reduces and self._passes is not None:
+                self._passes.watch(parameters[0])
         names = [self._name(p) for p in parameters]
         cast = None if gradients.is_sparse else self._compression.final_cast(names)
         if not self._reduces:

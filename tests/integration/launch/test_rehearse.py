@@ -43,7 +43,7 @@ def rehearse(tmp_path):
 
 
 def test_an_unseeded_script_resumes_exactly(rehearse):
-    assert "each of 9 steps" in rehearse(scripts.TORCH, 0, "--steps=20", "compression=int8")
+    assert "each of 9 steps" in rehearse(scripts.TORCH, 0, "--steps=20", "compression=fp8")
 
 
 @pytest.mark.slow

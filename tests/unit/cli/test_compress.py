@@ -134,8 +134,7 @@ def _without_columns() -> dict[str, str]:
 
 @pytest.mark.slow
 def test_the_best_of_a_slow_link_is_strong_and_of_a_fast_one_none() -> None:
-    assert best(rows(bandwidth="10Mbit")) == "eden"
-    assert best(rows("--optimizer", "momentum", bandwidth="10Mbit")) == "int8"
+    assert best(rows(bandwidth="10Mbit")) == "fp8"
     fast = rows(bandwidth="100Tbit", ranks=2)
     assert best(fast) == "none"
 
@@ -143,7 +142,7 @@ def test_the_best_of_a_slow_link_is_strong_and_of_a_fast_one_none() -> None:
 @pytest.mark.parametrize("bandwidth", ["10Mbit", "1Gbit", "40Gbit", "10Tbit"])
 def test_the_marked_one_is_the_best(bandwidth: str) -> None:
     found = rows(bandwidth=bandwidth)
-    assert list(found) == ["none", "bf16", "int8", "eden"]  # as `auto` with Adam
+    assert list(found) == ["none", "bf16", "fp8"]  # as `auto`
     chosen = found[best(found)]["step"]
     assert chosen <= 1.031 * min(row["step"] for row in found.values())
 
@@ -261,7 +260,7 @@ def test_kernels_cost_where_no_core_is_spare() -> None:
     """Of a step whose communication is all hidden, kernels are the only cost."""
     given = {"bandwidth": "10Gbit", "ranks": 4}
     spare, busy = rows("--compute", "2s", **given), rows("--compute", "2s", "--busy-cores", **given)
-    assert busy["int8"]["step"] > spare["int8"]["step"]
+    assert busy["fp8"]["step"] > spare["fp8"]["step"]
     assert busy["none"]["step"] == spare["none"]["step"]
 
 

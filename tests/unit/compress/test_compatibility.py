@@ -34,6 +34,13 @@ REFUSED = [
     (LION, "demo", "SGD with momentum=0"),
     (ADAM, "onebit", "OneBitAdam"),
     (ADAM, "onebit:error_feedback=int8", "OneBitAdam"),
+    *((ADAM, name, "'fp8'") for name in ("int8", "int4", "qsgd", "terngrad")),
+    (ADAM, "int8:error_feedback=fp32", "'fp8'"),
+    (LION, "int8", "'fp8'"),
+    *((ADAM, name, "one rank alone") for name in ("topk", "randomk", "sketch", "powersgd")),
+    *((MOMENTUM, name, "one rank alone") for name in ("randomk", "sketch", "onebit")),
+    (LION, "onebit", "one rank alone"),
+    (SGD, "signsgd", "signsgd:scale="),
     (SHARED, "onebit", "their built-in compression"),
     (SGD, shared_momentum("onebit", 0.9, 5), "their built-in compression"),
     (SHARED, shared_momentum("onebit", 0.8, 5), "their built-in compression"),
@@ -45,15 +52,17 @@ ALLOWED = [
     (SGD, "demo"),
     (OTHER, "dgc"),
     (MOMENTUM, "dgc:momentum=0"),
-    (MOMENTUM, "onebit"),
+    *((SGD, name) for name in ("onebit", "randomk", "sketch")),
+    *((MOMENTUM, name) for name in ("int8", "int4", "topk", "randomk:ratio=0.1")),
     (MOMENTUM, "powersgd:rank=2"),
     (OTHER, "onebit"),
     (MOMENTUM, "signsgd:scale=0.003"),
-    (LION, "int8"),
+    (LION, "fp8"),
     (LION, "fp16"),
-    (ADAM, "int8"),
-    (ADAM, "int8:error_feedback=fp32"),
-    (ADAM, "int4"),
+    (ADAM, "fp8"),
+    (ADAM, "fp8:error_feedback=fp32"),
+    (ADAM, "int8:unchecked=true"),
+    (ADAM, {"name": "topk", "error_feedback": "off", "unchecked": True}),
     (ADAM, "none"),
     (SHARED, shared_momentum("onebit", 0.9, 5)),
     (SHARED, shared_momentum("none", 0.9, 5)),
@@ -83,7 +92,7 @@ def test_other_pairs_pass_unchanged(optimizer, compression):
 @pytest.mark.parametrize("name", names())
 def test_the_defaults_of_every_compressor_go_with_some_optimizer(name):
     compatibility.check_error_feedback(policy_of(name))
-    check_optimizer(SGD, policy_of(name))
+    check_optimizer(ADAM if name == "signsgd" else SGD, policy_of(name))
 
 
 @pytest.mark.parametrize(
@@ -123,38 +132,28 @@ def test_one_bad_rule_is_enough():
         )
 
 
-@pytest.mark.parametrize("spec", ["topk", "powersgd", "qsgd:bits=2,error_feedback=fp32"])
+@pytest.mark.parametrize("spec", ["topk:ratio=0.1", "powersgd:rank=8", "threshold"])
 def test_other_error_feedback_with_adaptive_optimizers_is_a_warning(spec):
     policy = policy_of([("a*", spec), ("b*", spec)])
     same, warnings = check_optimizer(ADAM, policy)
     assert same == policy
     (text,) = warnings
-    assert all(words in text for words in ("delay", "lower beta1", "warmup=", "'eden'"))
+    assert all(words in text for words in ("delay", "lower beta1", "warmup=", "'fp8'"))
     assert check_optimizer(MOMENTUM, policy_of(spec))[1] == []
 
 
-@pytest.mark.parametrize(
-    ("spec", "loses"),
-    [
-        *((spec, True) for spec in ("randomk", "sketch", "topk:ratio=0.01")),
-        *((spec, False) for spec in ("topk", "powersgd", "threshold")),
-    ],
-)
-def test_the_warning_says_whether_one_rank_alone_would_do_better(spec, loses):
-    (text,) = check_optimizer(ADAM, policy_of(spec))[1]
-    assert ("higher loss than one rank that trains alone" in text) == loses
+def test_uniform_levels_with_an_unknown_optimizer_are_a_warning():
+    (text,) = check_optimizer(compatibility.UNKNOWN, policy_of("int8"))[1]
+    assert "'fp8'" in text
 
 
-@pytest.mark.parametrize("name", ["randomk", "sketch"])
-def test_long_delays_with_momentum_are_a_warning(name):
-    (text,) = check_optimizer(MOMENTUM, policy_of(name))[1]
-    assert "can diverge at its usual learning rate" in text
-    assert check_optimizer(SGD, policy_of(name))[1] == []
-
-
-def test_signs_without_a_scale_with_sgd_are_a_warning():
-    (text,) = check_optimizer(MOMENTUM, policy_of("signsgd"))[1]
-    assert "signsgd:scale=" in text
+def test_the_option_unchecked_applies_only_to_its_own_rule():
+    with pytest.raises(OptionError, match="'int4:unchecked=true'"):
+        check_optimizer(ADAM, policy_of([("a*", "int8:unchecked=true"), ("*", "int4")]))
+    with pytest.raises(OptionError, match="unchecked"):
+        check_optimizer(ADAM, policy_of("int8:unchecked=false"))
+    # Checkpoints and the comparison of the ranks' options use this description.
+    assert policy_of("int8:unchecked=true").describe() == policy_of("int8").describe()
 
 
 @pytest.mark.parametrize("optimizer", [ADAM, LION])
@@ -169,7 +168,7 @@ def test_signs_without_a_scale_with_adaptive_optimizers_are_a_warning(optimizer)
     assert check_optimizer(optimizer, unchecked("signsgd"))[1] == []
 
 
-@pytest.mark.parametrize("spec", ["onebit", "topk", "powersgd"])
+@pytest.mark.parametrize("spec", ["topk:ratio=0.1", "threshold"])
 def test_error_feedback_with_an_optimizer_that_takes_signs_is_a_warning(spec):
     same, (text,) = check_optimizer(LION, policy_of(spec))
     assert same == policy_of(spec)
@@ -177,26 +176,17 @@ def test_error_feedback_with_an_optimizer_that_takes_signs_is_a_warning(spec):
     assert "OneBitAdam" not in text  # It replaces Adam, not this optimizer.
 
 
-@pytest.mark.parametrize(
-    ("optimizer", "candidates"),
-    [
-        (MOMENTUM, ("none", "bf16", "int8")),
-        (ADAM, ("none", "bf16", "int8", "eden")),
-        (LION, ("none", "bf16", "int8")),
-        (OptimizerTraits("Muon", "other", momentum=0.95), ("none", "bf16", "int8")),
-        (compatibility.UNKNOWN, ("none", "bf16", "int8")),
-    ],
-    ids=described,
-)
-def test_auto_considers_only_what_keeps_the_loss(optimizer, candidates):
-    policy, warnings = check_optimizer(optimizer, policy_of(Auto(steps=3)))
-    assert (policy.auto, warnings) == (Auto(candidates, steps=3), [])
-    assert check_optimizer(optimizer, policy) == (policy, [])
+@pytest.mark.parametrize("optimizer", [SGD, MOMENTUM, ADAM, LION, OTHER], ids=described)
+def test_the_candidates_of_auto_suit_every_optimizer(optimizer):
+    policy, warnings = check_optimizer(optimizer, policy_of("auto"))
+    assert (policy.auto, warnings) == (Auto(("none", "bf16", "fp8")), [])
 
 
 def test_auto_drops_listed_candidates_only_if_they_are_refused():
-    policy, (warning,) = check_optimizer(ADAM, policy_of(Auto(("none", "topk", "onebit"))))
-    assert policy.auto == Auto(("none", "topk"))
+    policy, (warning,) = check_optimizer(
+        ADAM, policy_of(Auto(("none", "topk:ratio=0.1", "onebit", "int8")))
+    )
+    assert policy.auto == Auto(("none", "topk:ratio=0.1"))
     assert "'topk'" in warning
     with pytest.raises(OptionError, match="none of the candidates"):
         check_optimizer(ADAM, policy_of(Auto(candidates=("onebit", "dgc"))))
@@ -206,7 +196,10 @@ def test_auto_drops_listed_candidates_only_if_they_are_refused():
     ("name", "family"),
     [
         *((name, "adaptive") for name in ADAPTIVE.split()),
-        *((name, "sgd") for name in ("SGD", "ASGD", "FusedSGD", "SGDP", "ScheduleFreeSGD")),
+        *(
+            (name, "sgd")
+            for name in ("SGD", "ASGD", "FusedSGD", "SGDP", "MomentumOptimizer", "ScheduleFreeSGD")
+        ),
         *((name, "sign") for name in ("Lion", "Lion8bit", "SignSGD", "Signum", "Tiger", "Rprop")),
         *((name, "other") for name in ("LBFGS", "Muon", "Lookahead", "Camera")),
     ],

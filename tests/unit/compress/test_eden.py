@@ -158,12 +158,10 @@ def test_the_operators_depend_on_neither_tensors_nor_ranks():
 
 
 @pytest.mark.parametrize(("name", "holds"), [("SGD", False), ("AdamW", True), ("Muon", False)])
-def test_it_is_offered_only_where_it_has_held(name, holds):
+def test_it_gets_a_warning_except_with_adam(name, holds):
     optimizer = OptimizerTraits(name, family_of([name]))
     _, warnings = check_optimizer(optimizer, policy_of("eden"))
-    assert ["'int8'" in text for text in warnings] == ([] if holds else [True])
-    policy, warnings = check_optimizer(optimizer, policy_of("auto"))
-    assert (policy.auto.candidates, warnings) == (("none", "bf16", "int8", *["eden"] * holds), [])
+    assert ["'fp8'" in text for text in warnings] == ([] if holds else [True])
 
 
 @pytest.mark.parametrize("spec", ["fp16", "int4", "powersgd:rank=4", "topk"])
@@ -175,6 +173,23 @@ def test_auto_chooses_again_if_the_stored_choice_is_no_candidate(spec, caplog):
 
     assert run_threads(2, main) == [True] * 2
     assert "choosing again" in caplog.text
+
+
+@pytest.mark.parametrize(
+    "stored",
+    [
+        "int8:block=1024,stochastic=False,error_feedback=off,momentum=0.0,warmup=0",
+        "eden:bits=1,average_bits=2,error_feedback=fp32,momentum=0.0,warmup=100",
+        "eden:bits=1,average_bits=2,error_feedback=fp32,momentum=0.0,warmup=0",
+    ],
+)
+def test_auto_continues_with_a_stored_choice_that_was_a_default_candidate(stored):
+    def main(comm):
+        selector = CompressionSelector(Group(comm), policy_of("auto"))
+        selector.load_state_dict({CHOICE_KEY: {"chosen": np.array(stored)}})
+        return selector.deciding, selector.policy.rules[0].scheme.describe()
+
+    assert run_threads(2, main) == [(False, stored)] * 2
 
 
 @pytest.mark.parametrize("option", ["bits=3", "average_bits=0"])

@@ -33,6 +33,7 @@ pytestmark = pytest.mark.system
 
 GOLDEN = Path(__file__).parents[2] / "golden" / "eden_state_0.5.0.npz"
 SMALL = Parameter("w", (8, 160), np.dtype(np.float32))
+WITH_EDEN = Auto(("none", "bf16", "int8", "eden"), steps=4)
 #: The smallest matrix that the default rules compress.
 LARGE = Parameter("w", (128, 128), np.dtype(np.float32))
 
@@ -235,9 +236,9 @@ def slow_link(monkeypatch):
 
 def test_auto_times_eden_after_its_warmup_and_keeps_it(slow_link):
     def main(comm):
-        reducers = slow_link(reducers_of(comm, Auto(steps=4)))
+        reducers = slow_link(reducers_of(comm, WITH_EDEN))
         compressed = take(reducers, range(50), LARGE)[0]
-        resumed = reducers_of(comm, Auto(steps=4), reducers.compression.state_dict())
+        resumed = reducers_of(comm, WITH_EDEN, reducers.compression.state_dict())
         compressed += take(reducers, range(50, 120), LARGE)[0]
         assert not reducers.compression.selector.deciding
         assert take(resumed, range(50, 120), LARGE)[0] == compressed[50:]
@@ -257,7 +258,7 @@ def test_auto_warms_eden_up_once_whatever_else_it_tries(trials, slow_link, monke
     monkeypatch.setattr(choose.Chooser, "_untimed_cast", lambda self, step: None)
 
     def main(comm):
-        return take(slow_link(reducers_of(comm, Auto(steps=4))), range(125), LARGE)[0]
+        return take(slow_link(reducers_of(comm, WITH_EDEN)), range(125), LARGE)[0]
 
     for compressed in run_threads(2, main):
         assert compressed.index(True) == 105
@@ -271,12 +272,12 @@ def test_auto_agrees_with_a_rank_that_is_admitted_meanwhile(admitted_at, slow_li
     monkeypatch.setattr(Group, "generation", generation)
 
     def main(comm):
-        reducers = slow_link(reducers_of(comm, Auto(steps=4)))
+        reducers = slow_link(reducers_of(comm, WITH_EDEN))
         take(reducers, range(admitted_at), LARGE)
         generations[threading.get_ident()] += 1
         if comm.rank == 1:
             state = reducers.compression.state_dict()
-            reducers = slow_link(reducers_of(comm, Auto(steps=4), state))
+            reducers = slow_link(reducers_of(comm, WITH_EDEN, state))
         take(reducers, [admitted_at], LARGE)
         deciding = np.array([reducers.compression.selector.deciding], np.int64)
         assert len(np.unique(comm.allgather_into_array(deciding))) == 1

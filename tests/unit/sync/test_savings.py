@@ -72,9 +72,9 @@ def test_methods_that_hold_get_no_warning(size):
 @pytest.mark.parametrize(
     ("compressor", "shape", "better"),
     [
-        (make("terngrad").compressor, (1024, 1024), "compression='int8'"),
-        (make("threshold").compressor, (1024, 1024), "compression='int8'"),
-        (ChunkedTopK(density=0.125), (64, 128), "strategy='diloco' and compression='eden'"),
+        (make("terngrad").compressor, (1024, 1024), "compression='fp8'"),
+        (make("threshold").compressor, (1024, 1024), "compression='fp8'"),
+        (ChunkedTopK(density=0.125), (64, 128), "fewer, larger workers"),
     ],
 )
 def test_the_warning_names_a_better_setting(compressor, shape, better):
@@ -83,7 +83,7 @@ def test_the_warning_names_a_better_setting(compressor, shape, better):
     assert low_ratio_warning(compressor, 2, units) is None
 
 
-@pytest.mark.parametrize(("name", "last"), [("demo", 8), ("topk", 9), ("dgc", 499)])
+@pytest.mark.parametrize(("name", "last"), [("demo", 8), ("topk", 9), ("dgc", 9)])
 def test_sparsifiers_get_a_warning_while_over_four_ranks_gather(name, last):
     sizes = (4, 5, last, last + 2, 8192)
     assert [n for n in sizes if low_ratio_warning(SCHEMES[name].compressor, n)] == [5, last]
