@@ -82,7 +82,7 @@ bench-throttled: horovod  ## step time on slow links, with and without compressi
 
 bench-break-even: .venv/stamp-all  ## the link speeds below which the recommended compressors shorten a step (root)
 	$(PYTHON) benchmarks/throttled.py --hosts 2 --side 848 --rounds 3 \
-	    $(addprefix --peer ,none bf16 int8 eden) $(addprefix --rate ,500mbit 1gbit 2gbit 5gbit 10gbit)
+	    $(addprefix --peer ,none bf16 fp8 int8 eden) $(addprefix --rate ,500mbit 1gbit 2gbit 5gbit 10gbit)
 
 bench-equal-loss: .venv/stamp-all  ## test loss against bytes on the wire, and time to a loss on a slow link (root)
 	$(PYTHON) benchmarks/equal_loss.py --task text --task text-muon --task digits --picture docs/pictures/equal-loss.png

@@ -189,7 +189,7 @@ def _check(optimizer: Any, strategy: Strategy, compression: Any) -> None:
     if not isinstance(compression, Policy):
         raise UnsupportedError(
             f"compression={compression!r} is a Horovod-style compressor, which is supported only "
-            "with strategy='allreduce'; pass a name such as 'int8' (hpc-dl compress list)"
+            "with strategy='allreduce'; pass a name such as 'fp8' (hpc-dl compress list)"
         )
     if strategy.optimizer is Place.WORKER:
         return

@@ -97,7 +97,7 @@ def DistributedOptimizer(  # noqa: N802  (Horovod's name)
     Args:
         optimizer: Any PyTorch optimizer, or a wrapper that has the methods of one.
         named_parameters: ``model.named_parameters()``. By default, names are generated.
-        compression: Gradient compression: a spec such as ``"bf16"`` or ``"eden:bits=2"`` (see
+        compression: Gradient compression: a spec such as ``"bf16"`` or ``"fp8"`` (see
             ``hpc-dl compress list``), a mapping, a compressor from ``hpc_dl.compress``, a list of
             ``(pattern, compression)`` rules, or a class with Horovod's ``compress`` and
             ``decompress``.

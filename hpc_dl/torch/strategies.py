@@ -116,7 +116,7 @@ def wrap_with_strategy(
     if not isinstance(compression, Policy):
         raise UnsupportedError(
             f"compression={compression!r} is a Horovod-style compressor, which is supported only "
-            "with strategy='allreduce'; pass a name such as 'int8' (hpc-dl compress list)"
+            "with strategy='allreduce'; pass a name such as 'fp8' (hpc-dl compress list)"
         )
     steps_alike = strategy.travels is Travels.GRADIENT and strategy.optimizer is Place.WORKER
     if not steps_alike and process_set.size() > 1:

@@ -481,7 +481,7 @@ def test_ranks_draw_their_own_masks_and_then_share_their_generators(package):
     [
         {},
         pytest.param({"shard": "optimizer"}, marks=without_jax),
-        pytest.param({"compression": "int8"}, marks=without_jax),
+        pytest.param({"compression": "fp8"}, marks=without_jax),
         pytest.param({"strategy": "local_sgd:every=2"}, marks=[without_jax, pytest.mark.slow]),
     ],
     ids=str,

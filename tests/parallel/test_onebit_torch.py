@@ -372,6 +372,7 @@ def test_groups_share_the_beta_of_momentum_and_are_added_before_the_first_step(r
         (lambda p: torch.optim.SGD([{"params": p, "momentum": 0.5}], lr=0.1), "topk:momentum=0.9"),
         (torch.optim.Adam, "onebit"),
         (torch.optim.NAdam, "dgc"),
+        (torch.optim.AdamW, "int8"),
         (torch.optim.RMSprop, "demo"),
         (lambda p: torch.optim.SGD(p, lr=0.1), "topk:error_feedback=off"),
     ],
@@ -390,7 +391,7 @@ def test_rank_0_warns_once_of_error_feedback_with_adam(caplog):
     with caplog.at_level(logging.WARNING, "hpc_dl.compress"):
         for _ in range(2):
             adam = torch.optim.RAdam(net.parameters())
-            hvd.DistributedOptimizer(adam, compression="powersgd:rank=1")
+            hvd.DistributedOptimizer(adam, compression="powersgd:rank=8")
     said = sum("momentum of RAdam" in record.message for record in caplog.records)
     assert said == (current().comm.rank == 0)
 

@@ -187,11 +187,20 @@ def test_training_equals_one_process(options, resource):
 
 
 @pytest.mark.slow
+def test_uniform_quantization_is_refused_with_adam():
+    hvd.init()
+    with pytest.raises(OptionError, match=r"AdamOptimizer.*'fp8'"):
+        hvd.DistributedOptimizer(v1.train.AdamOptimizer(), compression="int8")
+    hvd.DistributedOptimizer(v1.train.MomentumOptimizer(0.1, 0.9), compression="int8")
+
+
 def test_compression_keeps_the_replicas_equal():
     hvd.init()
     batches = [[hvd.rank()]] * 3
     _, dense, _ = train(hvd.DistributedOptimizer, batches)
-    _, sparse, _ = train(lambda o: hvd.DistributedOptimizer(o, compression="topk"), batches)
+    _, sparse, _ = train(
+        lambda o: hvd.DistributedOptimizer(o, compression="topk:ratio=0.1"), batches
+    )
     assert len(set(hvd.allgather_object(sparse.tobytes()))) == 1
     assert hvd.size() == 1 or not np.allclose(dense, sparse)
 

@@ -12,7 +12,6 @@ from torch.nn.utils import clip_grad_norm_
 from torch.utils.checkpoint import checkpoint
 
 import hpc_dl.torch as hvd
-from hpc_dl.comm.base import warn_once
 from hpc_dl.compress import only
 from hpc_dl.errors import HpcDlError, MismatchError, UnsupportedError
 
@@ -345,6 +344,7 @@ def test_error_feedback_loses_nothing_of_several_passes():
         runs.append(run := Run(is_control, **compressed("topk:ratio=0.3")))
         for _ in range(3):
             run.loss(run.a).backward()
+    run.step(run.a)
     state = run.optimizers[run.a].compression_state()
     for number, (expected, p) in enumerate(zip(*(x.a.parameters() for x in runs), strict=True)):
         own = state[f"allreduce.noname.0.{number}"]
@@ -376,7 +376,7 @@ def test_adasum_combines_the_updates_of_all_passes():
         ({"shard": "optimizer", **compressed("int8")}, "shard="),
         (compressed("dgc"), "compression='dgc'"),
         (compressed("demo"), "compression='demo'"),
-        (compressed("signsgd"), "compression='signsgd'"),
+        (compressed("signsgd:scale=0.01"), "compression='signsgd'"),
     ],
 )
 @pytest.mark.parametrize("loop", [accumulation, heads])
@@ -422,14 +422,34 @@ def test_a_further_pass_is_not_paired_with_the_next_step_of_another_rank(option)
         run.loss(run.a).backward()
 
 
-@pytest.mark.parametrize("clear", ["optimizer", "model"])
-@pytest.mark.parametrize(
-    ("spec", "factor", "warns"), [("topk", 1, True), ("topk", torch.inf, False), ("fp16", 1, False)]
-)
-def test_discarded_gradients_that_stay_in_a_residual_are_named(spec, factor, warns, clear, caplog):
-    warn_once.cache_clear()
-    run = Run(False, clear, **compressed(spec))
-    for _ in range(3):
-        run.clear(run.a)
-        (run.loss(run.a) * factor).backward()
-    assert caplog.text.count("cleared without a step") == (warns and hvd.rank() == 0)
+@pytest.mark.parametrize("clear", CLEARS)
+@pytest.mark.parametrize("synchronizes", [False, True])
+@pytest.mark.parametrize("spec", ["topk:ratio=0.3", "int4", "fp8", "powersgd:rank=1"])
+def test_discarded_gradients_leave_no_trace(spec, synchronizes, clear, device):
+    results = []
+    for discards in (False, True):
+        run = Run(False, clear, device, **compressed(spec))
+        optimizer = run.optimizers[run.a]
+        for step in range(3):
+            run.clear(run.a)
+            torch.manual_seed(step)
+            run.loss(run.a).backward()
+            run.step(run.a)
+            if discards:
+                run.clear(run.a)
+                (100 * run.loss(run.a)).backward()
+                if synchronizes:
+                    optimizer.synchronize()
+            state = optimizer.compression_state()  # A checkpoint may be saved here.
+        # The step number counts reductions.
+        arrays = [x for own in state.values() for key, x in own.items() if key != "step"]
+        results.append([*run.a.parameters(), *map(torch.tensor, arrays)])
+    torch.testing.assert_close(*results, rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("spec", ["fp8", "eden"])
+def test_quantizing_earlier_passes_again_is_refused(spec):
+    with pytest.raises(UnsupportedError, match=f"'{spec}'.*backward_passes_per_step.*unchecked"):
+        accumulation(Run(False, **compressed(spec)))
+    accumulation(Run(False, backward_passes_per_step=3, **compressed(spec)))
+    accumulation(Run(False, **compressed(f"{spec}:unchecked=true")))
