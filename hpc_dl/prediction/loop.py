@@ -133,7 +133,9 @@ def _all_shares(team: Team, share: tuple[int, int] | None) -> Array:
     if share is None:
         meshes = [x for x in world.current().meshes if x.size == team.size]
         return shares_of_meshes(meshes, team.size)
-    shares, sizes = team.table("shares", share).T
+    table = team.table("shares", share)
+    shares = table[:, 0]
+    sizes = table[:, 1]
     if (sizes != sizes[0]).any() or not np.array_equal(np.unique(shares), np.arange(sizes[0])):
         raise OptionError(
             f"predict(rank={share[0]}, size={share[1]}): all ranks must pass the same size, and "

@@ -194,7 +194,7 @@ class _NumberedBatches(data.Dataset[tuple[Any, int | None]]):
 
     def __init__(self, settings: data.DataLoader[Any], seed: int):
         self.dataset: Any = settings.dataset
-        self._samples = len(self.dataset)
+        self._samples = len(cast("Sized", settings.dataset))
         self._collate = settings.collate_fn
         self._batch_size = settings.batch_size
         self._seed = seed
