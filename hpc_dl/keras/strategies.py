@@ -74,6 +74,12 @@ class StrategySteps:
             )
         return self.session.finish(self._model_of(self._optimizer._trainable_variables))
 
+    def load_rank_states(self, states: Sequence[Mapping[str, Any]], rank: int, size: int) -> None:
+        """Load per-rank state; see ``StrategySession.load_rank_states``."""
+        self.session.load_rank_states(states, rank, size)
+        if self._model is not None:
+            self.session.finish_through(self.finish)
+
     def average_statistics_of(self, model: Any) -> None:
         """Make `finish` average the statistics of a model, which the optimizer does not know."""
         self.session.after_finish = partial(_average_statistics, model)

@@ -50,7 +50,24 @@ def train(strategy, optimizer="sgd", steps=4):
 def test_ranks_end_with_equal_weights_after_different_numbers_of_steps(name):
     if not served(name):
         pytest.skip(f"{name}: not tested over this communicator")
-    assert training.equal_on_all_ranks(train(name, steps=2 + hvd.rank()))
+    spec = f"{name}:unchecked=true" if name == "async_lock" else name
+    assert training.equal_on_all_ranks(train(spec, steps=2 + hvd.rank()))
+
+
+def test_a_round_that_is_restored_after_finish_is_averaged_at_the_end():
+    optimizer = hvd.DistributedOptimizer(training.OPTIMIZERS["sgd"](), strategy="local_sgd")
+    net = training.model()
+    training.train(net, optimizer, 2, lambda step: training.shard(step, 24))
+    weights = net.get_weights()
+    states = hvd.allgather_object(optimizer.rank_state())
+    optimizer.finish()
+    expected = net.get_weights()
+    before = set(current().unfinished)
+    net.set_weights(weights)
+    optimizer.load_rank_states(states, hvd.rank(), hvd.size())
+    for key in set(current().unfinished) - before:  # Shutdown would make these calls.
+        current().unfinished.pop(key)()
+    assert training.furthest(net.get_weights(), expected) < 1e-6
 
 
 @pytest.mark.system

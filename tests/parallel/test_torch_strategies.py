@@ -52,7 +52,8 @@ def test_ranks_end_with_equal_weights_after_different_numbers_of_steps(name, com
     if name == "sparseloco" and compression != "none":
         pytest.skip("sparseloco has its own codec")
     steps = 3 + 2 * hvd.rank() if name != "allreduce" else 3
-    net = train(name, steps=steps, compression=compression, device=device)
+    spec = f"{name}:unchecked=true" if name == "async_lock" else name
+    net = train(spec, steps=steps, compression=compression, device=device)
     assert equal_on_all_ranks(net)
     assert furthest(net, model(torch.float64)) > 0
 

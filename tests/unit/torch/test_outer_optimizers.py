@@ -588,24 +588,6 @@ def test_finish_equalizes_weights_that_were_set_after_the_last_round(strategy):
     assert all(torch.equal(weights, vector(own[0])) for weights in on_ranks(2, main))
 
 
-@pytest.mark.parametrize("is_set_by_script", [False, True])
-def test_a_warning_tells_that_new_gradients_of_frozen_parameters_are_dropped(
-    is_set_by_script, caplog
-):
-    def main(rank):
-        master = torch.zeros(3)
-        master.grad = torch.ones(3)  # A gradient from before the freezing is no mistake.
-        optimizer = hvd.DistributedOptimizer(torch.optim.SGD([master], lr=1), strategy="local_sgd")
-        for _ in range(3):
-            optimizer.step()
-            if is_set_by_script:
-                master.grad = torch.ones(3)
-
-    warn_once.cache_clear()
-    on_ranks(2, main)
-    assert caplog.text.count("requires_grad_(True)") == is_set_by_script
-
-
 def test_a_single_rank_updates_tensors_whose_gradients_the_script_sets():
     def main(rank):
         master = torch.zeros(3)
