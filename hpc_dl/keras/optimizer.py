@@ -638,7 +638,7 @@ class OptimizerWrapper:
                 compression = rename_by_position(compression, states[0]["variables"], names)
             self._synchronizer.load_compression_state(compression)
         else:
-            self.strategy_steps.session.load_rank_states(states, rank, size)
+            self.strategy_steps.load_rank_states(states, rank, size)
         self._accumulation.load([AccumulationState(**x["passes"]) for x in states], rank, size)
 
     # --- replicated state -----------------------------------------------------------
