@@ -95,7 +95,7 @@ def _merge(states: Sequence[State], reduction: Reduction) -> State:
         return torch.cat(filled) if filled else []
     merged: State
     if tensors:
-        merged = torch.stack(torch.broadcast_tensors(*tensors))  # type: ignore[no-untyped-call]
+        merged = torch.stack(torch.broadcast_tensors(*tensors))
     else:
         # The ranks alternate, as in torchmetrics, which keeps the order of the batches.
         updates = zip_longest(*states, fillvalue=_MISSING)

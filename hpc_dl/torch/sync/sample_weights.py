@@ -72,6 +72,11 @@ class SampleWeights:
         """Whether ``count`` has been called, so that the ranks have weights."""
         return self._own is not None
 
+    @property
+    def are_sent(self) -> bool:
+        """Whether this rank has started the all-reduce of the counts for the current reduction."""
+        return self._work is not None
+
     def copy(self) -> "SampleWeights":
         """Return weights with the same sample count, for a copy of the optimizer."""
         copied = SampleWeights(self._process_set)
@@ -151,9 +156,10 @@ def _multiply(parameters: list[torch.Tensor], factor: float) -> None:
     if abs(factor - 1.0) > 1e-15:  # Averages of equal numbers are rounded.
         for p in parameters:
             assert p.grad is not None
-            # These operations give a sparse tensor new values, which an alias would keep to itself.
-            gradient = p.grad if p.grad.is_sparse else p.grad.detach()
-            if factor:
-                gradient.mul_(factor)
-            else:  # The gradient of a mean over no samples may be NaN.
-                gradient.zero_()
+            if p.grad.is_sparse:
+                # The product has new values, which a detached alias would keep to itself.
+                values = p.grad.mul_(factor)._values()
+            else:
+                values = p.grad.detach().mul_(factor)
+            if not factor:  # The gradient of a mean over no samples may be NaN.
+                values.zero_()
