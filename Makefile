@@ -8,7 +8,7 @@
 #   PYTEST_ARGS  more arguments for pytest, for example '-k adam -x'
 #   AREA         the part of test-all to run, for example unit/data, checkpoint, keras or slurm
 #   NAME         the benchmark that `make bench` runs, the parser of `make fuzz`, or the part of
-#                `make docs-outputs`: doctor, rehearse or job
+#                `make docs-outputs`: doctor, rehearse, compare or job
 #   GPU_PYTHON   the Python of test-gpu and gpu-horovod, where .venv has no GPU build of torch
 #
 # All paths are relative and programs run as `python -m`, so that the path of this directory may
@@ -237,7 +237,7 @@ docs: .venv/stamp-all
 	NO_MKDOCS_2_WARNING=1 $(PYTHON) -m mkdocs build --strict
 
 docs-outputs: .venv/stamp-all
-	$(PYTHON) tools/outputs/run.py $(or $(NAME),doctor rehearse job)
+	$(PYTHON) tools/outputs/run.py $(or $(NAME),doctor rehearse compare job)
 
 fuzz: .venv/stamp-all
 	$(PIP) atheris==3.0.0

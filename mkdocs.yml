@@ -33,6 +33,7 @@ nav:
   - Watch the job:
       - monitoring.md
       - recovery.md
+      - after-training.md
   - Further topics:
       - large-models.md
       - compile.md

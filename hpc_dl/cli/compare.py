@@ -104,6 +104,7 @@ def compare(
     if all(result.state == UNREADABLE for result in results):
         raise OptionError("there is no readable run; pass run directories, or one that holds them")
     metrics = _names(result.metrics for result in results)
+    metrics.sort(key=lambda name: name == "seconds" or name.endswith("_per_second"))  # These last.
     if metric is not None and metric not in metrics:
         if not metrics:
             raise OptionError("no run has recorded metrics yet; call hvd.report(loss=...) in them")

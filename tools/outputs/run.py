@@ -1,7 +1,7 @@
-"""Regenerate the outputs that the manual shows, and the picture of a report.
+"""Regenerate the outputs that the manual shows, and the pictures that belong to them.
 
-    python tools/outputs/run.py doctor rehearse job    # run these, and fill the pages
-    python tools/outputs/run.py                        # only fill the pages
+    python tools/outputs/run.py doctor rehearse compare job    # run these, and fill the pages
+    python tools/outputs/run.py                                # only fill the pages
 
 A page asks for an output with the line ``<!-- output: NAME -->`` directly above a text block.
 ``captured/NAME.txt`` holds the whole output, in which only paths and the host's name are replaced.
@@ -26,6 +26,8 @@ TIMEOUT = 600
 
 #: For each output, a pattern of the lines that the pages leave out.
 OMITTED = {
+    "compare": None,
+    "compare-seeds": None,
     "doctor": (
         r" ok │ (hpc_dl|Python|cores|shared memory|JAX|numba|launcher|mpirun|2 ranks, horovod)"
         r".*(\n {4}│.*)*"  # A row may continue on further lines.
@@ -102,6 +104,17 @@ def rehearse(folder: Path) -> None:
     keep("rehearse-findings", run(folder, "hpc-dl", "rehearse", "train.py"), folder)
 
 
+def compare(folder: Path) -> None:
+    """Capture `compare`, `compare-seeds` and their figure, with the commands of the guide."""
+    guide = (ROOT / "docs/after-training.md").read_text()
+    (folder / "train.py").write_text(re.findall(r"(?s)```python\n(.*?)```", guide)[0])
+    loop, ranking, seeds = re.findall(r"(?ms)^(for lr .*?done; done|hpc-dl compare [^\n]*)$", guide)
+    run(folder, "bash", "-ec", loop)
+    keep("compare", run(folder, *ranking.split()), folder)
+    keep("compare-seeds", run(folder, *seeds.split()), folder)
+    shutil.copy(folder / "curves.png", ROOT / "docs/pictures")
+
+
 def job(folder: Path) -> None:
     """Capture `status`, `top`, `requeue-log` and the report of one job on the tests' cluster."""
     sys.path += [str(ROOT / "tests" / name) for name in ("", "support", "cluster")]
@@ -155,7 +168,7 @@ def photograph(report: Path, picture: Path) -> None:
 
 
 def main() -> None:
-    captures = {capture.__name__: capture for capture in (doctor, rehearse, job)}
+    captures = {capture.__name__: capture for capture in (doctor, rehearse, compare, job)}
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
