@@ -149,11 +149,11 @@ def test_the_marked_one_is_the_best(bandwidth: str) -> None:
 
 def test_ratios_are_those_of_the_bytes() -> None:
     found = rows()
-    assert tuple(found) == (*rows("--optimizer", "sgd"), "eden") == Auto().candidates
+    assert tuple(found) == tuple(rows("--optimizer", "sgd")) == Auto().candidates
     ratios = {name: found["none"]["sent"] / row["sent"] for name, row in found.items()}
     assert ratios["none"] == 1
     assert ratios["bf16"] == pytest.approx(2, rel=1e-3)  # padded
-    assert ratios["eden"] == pytest.approx(20.8, rel=0.01)
+    assert ratios["fp8"] == pytest.approx(3.98, rel=0.01)
     assert found["none"]["sent"] == pytest.approx(2 * 7 / 8 * 4 * 25e6, rel=0.01)
 
 
