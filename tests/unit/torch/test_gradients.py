@@ -33,7 +33,7 @@ WAYS: dict[str, dict[str, Any]] = {
     "one by one": {"compression": Own},
 }
 #: The same, and one that changes gradients.
-LOSSY = {"compression": [only("*", "onebit", min_bytes=0, min_ndim=0)]}
+LOSSY = {"compression": [only("*", "onebit:unchecked=true", min_bytes=0, min_ndim=0)]}
 
 
 def on_ranks(main: Callable[[int], Any], size: int = 2) -> list[Any]:
