@@ -17,7 +17,8 @@ from keras_training import BACKEND, equal_on_all_ranks
 
 import hpc_dl.keras as hvd
 from hpc_dl.core import omissions
-from hpc_dl.errors import UnsupportedError
+from hpc_dl.errors import OptionError
+from hpc_dl.keras.backend import to_numpy
 
 pytestmark = [
     pytest.mark.system,
@@ -121,7 +122,9 @@ def train(case, fit):
     callback = recorder(package)
     data = training | validation
     fit(model, **data, epochs=EPOCHS, shuffle=False, verbose=0, callbacks=[callback])
-    return model.get_weights(), callback.seen
+    # In Keras 2, the weights include the variables of metrics in attributes, which are each rank's.
+    counters = {id(v) for metric in model.metrics for v in metric.variables}
+    return [to_numpy(v) for v in model.weights if id(v) not in counters], callback.seen
 
 
 def compare(case):
@@ -256,6 +259,6 @@ def test_virtual_batches_are_refused_if_their_rows_would_move():
         model.compile("sgd", "mse")
         return hvd.fit(model, x, x, verbose=0, **options)
 
-    with pytest.raises(UnsupportedError, match="virtual_batch_size"):
+    with pytest.raises(OptionError, match="virtual_batch_size"):
         fit(batch_size=12)
     assert np.isfinite(fit(batch_size=2, global_batch=False).history["loss"]).all()
