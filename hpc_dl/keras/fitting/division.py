@@ -51,6 +51,7 @@ from hpc_dl.keras.fitting.shares import (
     seeded,
     worker_options,
 )
+from hpc_dl.keras.sync_batch_norm import refuse_virtual_batches
 from hpc_dl.world import global_process_set, rank, size
 from hpc_dl.world.collectives import allreduce_now
 
@@ -148,6 +149,8 @@ def divide_training(
         has_weights = isinstance(divided.data, RowShare)
         return replace(divided, class_weight=None if has_weights else class_weight)
     _refuse_stateful_layers(settings.model, "training")
+    if settings.global_batch and size() > 1:
+        refuse_virtual_batches(settings.model)
     if isinstance(data, Samples):
         _compare_samples(data, "training")
         return Divided(_divide_samples(data, settings))
