@@ -69,7 +69,7 @@ def before_batch(package, number, act):
     """Return a callback that calls a function before a batch, counted over this start's epochs."""
     numbers = iter(range(1000))
     return package.callbacks.LambdaCallback(
-        on_batch_begin=lambda *_: act() if next(numbers) == number else None
+        on_batch_begin=lambda batch, logs: act() if next(numbers) == number else None
     )
 
 
@@ -105,7 +105,7 @@ def wrapper_of(package, inner, find_optimizer):
                 gradients = tape.gradient(loss, variables)
             with hvd.backend.without_gradients():
                 find_optimizer().apply_gradients(zip(gradients, variables, strict=True))
-            return {"loss": loss}
+            return {"loss": keras.ops.stop_gradient(loss)}
 
         def call(self, x):
             return self.inner(x)

@@ -30,14 +30,16 @@ def _world():
     hvd.init()
 
 
-def test_layers_have_learned_the_same(caplog):
+def test_layers_have_learned_the_same():
     root = hvd.size() - 1
     net = Learner(hvd.rank()).learn(hvd.rank())
+    if BACKEND != "torch" and hvd.size() > 1:  # Only there does the model have vocabularies.
+        with pytest.raises(MismatchError, match="entries that another rank has"):
+            hvd.broadcast_global_variables(root, net)
+        net = Learner(hvd.rank()).learn(root)
     hvd.broadcast_global_variables(root, net)
     for mine, theirs in zip(net.outputs(), Learner(root).learn(root).outputs(), strict=True):
         np.testing.assert_array_equal(mine, theirs)
-    warned = BACKEND != "torch" and hvd.rank() == 0 and hvd.size() > 1
-    assert ("of the entries that another rank has" in caplog.text) == warned
     fresh = Learner().learn(5) if hvd.rank() == 0 else Learner()
     hvd.broadcast_global_variables(0, fresh)
     for mine, theirs in zip(fresh.outputs(), Learner().learn(5).outputs(), strict=True):

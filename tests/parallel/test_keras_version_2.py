@@ -304,10 +304,23 @@ def test_load_model_takes_the_options_that_a_file_lacks(library, tmp_path, monke
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_checkpointer_resumes_with_residuals_loss_scale_and_half_a_step(kind, folder):
+def test_residuals_beside_a_changing_loss_scale_are_refused(kind):
+    scaled = LossScaleOptimizer(KINDS[kind].Adam(0.05))
+    with pytest.raises(UnsupportedError, match="mixed_bfloat16"):
+        hvd.DistributedOptimizer(scaled, compression="topk:ratio=0.3")
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("compression", ["topk:ratio=0.3", "none"])
+def test_a_checkpointer_resumes_with_residuals_or_loss_scale_and_half_a_step(
+    kind, compression, folder
+):
     def make(seed):
-        scaled = LossScaleOptimizer(KINDS[kind].Adam(0.05), dynamic_growth_steps=2)
-        options = {"compression": "topk:ratio=0.3", "backward_passes_per_step": 2}
+        scaling = {"dynamic_growth_steps": 2}
+        if compression != "none":
+            scaling = {"dynamic": False, "initial_scale": 8}
+        scaled = LossScaleOptimizer(KINDS[kind].Adam(0.05), **scaling)
+        options = {"compression": compression, "backward_passes_per_step": 2}
         return model(hvd.DistributedOptimizer(scaled, **options), seed, run_eagerly=True)
 
     whole, resumed = fit(make(0), 3), make(5)

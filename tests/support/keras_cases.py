@@ -363,7 +363,7 @@ CASES = {
     "no Input": Case(model=lambda: net(first=False)),
     "subclassed": Case(model=Subclassed),
     "float16": Case(
-        model=half, distributed={} if KIND == "jax" else {"compression": "onebit:unchecked=true"}
+        model=half, distributed={"compression": "onebit:unchecked=true"} if KIND in REDUCING else {}
     ),
     "XLA": Case(compiled=lambda: {"jit_compile": True}, kinds=TENSORFLOW),
     "dropout in one epoch": Case(model=lambda: net(layers.Dropout(0.5)), epochs=1),

@@ -401,6 +401,15 @@ class TensorFlowSeed:
         tf.random.set_seed(state["seed"])
         PythonGenerator(self._context()._rng).write(state["operations"])
 
+    def switch(self, state: dict[str, Any]) -> None:
+        """Like `write`, but existing operations continue instead of repeating their numbers."""
+        context = self._context()
+        if state["seed"] is None or context._seed is None:
+            self.write(state)
+            return
+        context._seed = state["seed"]  # `set_seed` would also reset the counters of all kernels.
+        PythonGenerator(context._rng).write(state["operations"])
+
     def seeded(self, seed: int) -> dict[str, Any]:
         return {"seed": seed % 2**31, "operations": PythonGenerator(None).seeded(seed)}
 

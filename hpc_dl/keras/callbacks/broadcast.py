@@ -19,6 +19,7 @@ from hpc_dl.errors import OptionError, ReplicaDivergenceError, UnsupportedError
 from hpc_dl.keras import backend
 from hpc_dl.keras.backend import to_numpy
 from hpc_dl.keras.callbacks.coordination import ModelCallback
+from hpc_dl.keras.callbacks.monitored import combine_monitored_first
 from hpc_dl.keras.model_broadcast import broadcast_model
 from hpc_dl.keras.optimizer import distributions_of, is_distributed
 from hpc_dl.sync.parameters import LocalVariables
@@ -76,6 +77,8 @@ class BroadcastGlobalVariablesCallback(ModelCallback):
     def set_model(self, model: keras.Model) -> None:
         """Attach the callback to a model, which is broadcast unless it has been already."""
         super().set_model(model)
+        if self.coordinator is not None and not global_process_set.is_single():
+            combine_monitored_first(self.coordinator, model)
         optimizer = getattr(model, "optimizer", None) or model
         if self._last_optimizer is not None and self._last_optimizer() is not optimizer:
             self.broadcast_done = False

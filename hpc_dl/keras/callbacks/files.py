@@ -26,11 +26,8 @@ Files = dict[str, str]
 
 def runs_on_first_rank(callback: object, package: Any) -> bool:
     """Return whether a callback only writes output, so that ``hvd.fit`` leaves it to rank 0."""
-    # It is collective, and writes on rank 0 by itself.
-    from hpc_dl.keras.callbacks.save import BestModelCheckpoint
-
     kinds = tuple(getattr(package.callbacks, name, ()) for name in _WRITERS)
-    return isinstance(callback, kinds) and not isinstance(callback, BestModelCheckpoint)
+    return isinstance(callback, kinds) and not getattr(callback, "_is_collective", False)
 
 
 def written_files(callbacks: Sequence[Any], model: Any) -> Files:

@@ -3,31 +3,52 @@
 from collections.abc import Sequence
 from typing import Any
 
+import keras
+
+from hpc_dl.keras.callbacks.coordination import FitCoordinator
 from hpc_dl.keras.callbacks.metrics import MetricAverageCallback, MetricStates
+from hpc_dl.keras.callbacks.patches import calling_callback_list
 from hpc_dl.world import allgather_object
 
 
+def combine_monitored_first(coordinator: FitCoordinator, model: keras.Model) -> None:
+    """Put `CombineMonitored` before the other callbacks. Every rank calls it from ``set_model``."""
+    callbacks = calling_callback_list()
+    if not any(isinstance(x, CombineMonitored) for x in callbacks.callbacks):
+        coordinator.monitored = _uncombined_monitors(callbacks.callbacks)
+        first = CombineMonitored(coordinator)
+        first.set_model(model)
+        callbacks.callbacks = [first, *callbacks.callbacks]  # Keras is iterating over the old list.
+
+
 class CombineMonitored(MetricStates):
-    """Runs before all other callbacks, and combines the metrics that they monitor.
+    """Combines the metrics that later callbacks monitor, if any rank has such a callback."""
 
-    Args:
-        monitored: The result of `uncombined_monitors` on this rank.
-    """
-
-    def __init__(self, monitored: set[str]):
+    def __init__(self, coordinator: FitCoordinator):
         super().__init__()
-        self._monitored = monitored
+        self._coordinator = coordinator
+
+    def on_test_begin(self, logs: dict[str, Any] | None = None) -> None:
+        """Keep the states of the training metrics."""
+        if self._coordinator.combines_monitored:
+            super().on_test_begin(logs)
+
+    def on_test_end(self, logs: dict[str, Any] | None = None) -> None:
+        """Keep the states of the validation metrics."""
+        if self._coordinator.combines_monitored:
+            super().on_test_end(logs)
 
     def on_epoch_end(self, epoch: int, logs: dict[str, Any] | None = None) -> None:
         """Combine the monitored metrics that all ranks have. A script may validate on only one."""
-        if logs is None:
+        if logs is None or not self._coordinator.combines_monitored:
             return
-        monitored, logged = zip(*allgather_object((self._monitored, set(logs))), strict=True)
+        own = self._coordinator.monitored, set(logs)
+        monitored, logged = zip(*allgather_object(own), strict=True)
         if names := sorted(set.union(*monitored) & set.intersection(*logged)):
             logs.update(self._combine(logs, names))
 
 
-def uncombined_monitors(callbacks: Sequence[Any]) -> set[str]:
+def _uncombined_monitors(callbacks: Sequence[Any]) -> set[str]:
     """Return the metrics that callbacks monitor before a ``MetricAverageCallback`` has run."""
     names = set()
     for callback in callbacks:

@@ -372,6 +372,8 @@ class _StepReporter(Callback):
 class BestModelCheckpoint(MetricStates, keras.callbacks.ModelCheckpoint):
     """Save the model on rank 0 whenever a metric, averaged over the ranks, improves."""
 
+    _is_collective = True
+
     def __init__(
         self,
         monitor: str = "val_loss",

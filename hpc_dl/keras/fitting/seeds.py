@@ -1,6 +1,6 @@
 """Give each rank its own dropout masks and noise, although the script has one seed for all.
 
-JAX needs none of this: there, each rank draws its rows of one global mask.
+Training on JAX needs none of this: there, each rank draws its rows of one global mask.
 """
 
 from collections.abc import Iterator
@@ -13,11 +13,12 @@ import keras
 from hpc_dl.checkpoint.parts import generators
 from hpc_dl.checkpoint.parts.base import is_model_parallel
 from hpc_dl.checkpoint.parts.generators import (
+    TensorFlowSeed,
     fingerprint_of_state,
     global_keras_generator,
     state_for_rank,
 )
-from hpc_dl.checkpoint.parts.on_keras import fit_progress, seed_generators
+from hpc_dl.checkpoint.parts.on_keras import fit_progress, seed_generators, sync_variables
 from hpc_dl.core.keras_api import is_keras2, is_layer
 from hpc_dl.keras.backend import NAME
 from hpc_dl.keras.keras2 import Callback
@@ -55,11 +56,38 @@ def separate_global_generators(model: Any) -> Iterator[None]:
         if fingerprint_of_state(own[name]) not in _UNSEEDED
     ]
     if rank():
-        generators().load_rank_states([{name: own[name] for name in shared}], rank(), 1)
+        _load({name: own[name] for name in shared}, rank())
     yield
     first = broadcast_object(_framework_states())
     if rank():
-        generators().load_rank_states([{name: first[name] for name in shared}], 0, 1)
+        _load({name: first[name] for name in shared}, 0)
+
+
+@contextmanager
+def separate_for_inference(model: Any) -> Iterator[None]:
+    """Give each rank its own random numbers for a model that samples, as with Monte Carlo dropout.
+
+    Afterwards the layers have their own seeds again, and have advanced as on rank 0. Collective.
+    """
+    layers = seed_generators(model)
+    before = [generator.read() for generator in layers]
+    for generator, state in zip(layers, before, strict=True):
+        generator.write(state_for_rank([state], rank(), generator))
+    with separate_global_generators(model):
+        yield
+    sync_variables(model)
+    drawn = [generator.read() - state for generator, state in zip(layers, before, strict=True)]
+    for generator, state, advance in zip(layers, before, broadcast_object(drawn), strict=True):
+        generator.write(state + advance)
+
+
+def _load(states: dict[str, Any], stream: int) -> None:
+    """Set global generators to these states if ``stream`` is 0, or else to derived ones."""
+    others = {name: state for name, state in states.items() if name != _GLOBAL_SEED}
+    generators().load_rank_states([others], stream, 1)
+    if _GLOBAL_SEED in states:
+        seed = TensorFlowSeed()
+        seed.switch(state_for_rank([states[_GLOBAL_SEED]], stream, seed))
 
 
 def _framework_states() -> dict[str, Any]:
@@ -125,7 +153,7 @@ class SeparateSeeds(SeparateLayerSeeds):
         if not self._lasts:
             seeded = _before_fit.setdefault(self.model, seeded)
         if rank():
-            generators().load_rank_states([seeded], rank(), 1)
+            _load(seeded, rank())
         self._reseeded_states = _framework_states()
 
     def on_train_end(self, logs: dict[str, Any] | None = None) -> None:
@@ -134,11 +162,10 @@ class SeparateSeeds(SeparateLayerSeeds):
         for name, before in _before_fit.pop(self.model, {}).items():
             start = self._reseeded_states.get(name)
             has_drawn = fingerprint_of_state(states.get(name)) != fingerprint_of_state(start)
-            if has_drawn and name != _GLOBAL_SEED:
-                # The stream that a further rank would get, so that no number is drawn again.
-                generators().load_rank_states([{name: before}], size(), 1)
-            elif rank() or has_drawn:
-                generators().load_rank_states([{name: before}], 0, 1)
+            # The stream that a further rank would get repeats none of the numbers that were drawn.
+            _load({name: before}, size() if has_drawn else 0)
+            if name == _GLOBAL_SEED:
+                TensorFlowSeed().switch(TensorFlowSeed().read() | {"seed": before["seed"]})
 
 
 def add_seed_callback(callbacks: list[Any], model: Any) -> None:

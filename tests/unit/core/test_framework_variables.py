@@ -118,6 +118,22 @@ def test_one_rank_without_mpirun(tmp_path: Path) -> None:
     assert variables({}) == {}  # nobody has started ranks
 
 
+def test_the_ranks_hash_strings_alike_unless_the_user_chooses() -> None:
+    openmpi_5 = Mpirun(Path("mpirun"), "openmpi", "mpirun (Open MPI) 5.0", "a test")
+    request = Request("json", ranks=2, module=True, hosts=["a", "b"])
+    for given, expected in [({}, "0"), ({"PYTHONHASHSEED": "random"}, "random")]:
+        job = plan_job(request, openmpi_5, given)
+        assert job.environment["PYTHONHASHSEED"] == expected
+        assert "PYTHONHASHSEED" in job.command  # It is exported to the other hosts.
+
+
+def test_deepxde_finds_the_size_under_srun_only_as_a_horovod_script() -> None:
+    assert "OMPI_COMM_WORLD_SIZE" not in variables(slurm_step(3, 1, 1))
+    found = variables(slurm_step(3, 1, 1, HPC_DL_AS_HOROVOD="1"))
+    assert found["OMPI_COMM_WORLD_SIZE"] == found["WORLD_SIZE"]
+    assert "OMPI_COMM_WORLD_RANK" not in found  # That would identify mpirun as the launcher.
+
+
 def test_tensorflow_gets_an_address_for_each_rank() -> None:
     environ = slurm_step(3, 1, 1, HPC_DL_LAUNCH_PORT="20000")
     config = json.loads(variables(environ)["TF_CONFIG"])

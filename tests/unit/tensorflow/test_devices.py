@@ -10,7 +10,7 @@ import tensorflow as tf
 from tensorflow_gpus import pretend_gpus
 
 import hpc_dl.tensorflow as hvd
-from hpc_dl.errors import NotInitializedError
+from hpc_dl.errors import LaunchError, NotInitializedError
 from hpc_dl.tensorflow import devices
 
 pytestmark = pytest.mark.system
@@ -67,13 +67,21 @@ def test_virtual_gpus_are_kept_and_counted(context: Any) -> None:
     assert [devices.physical_index(logical) for logical in range(5)] == [0, 0, 1, 2, 3]
 
 
-def test_init_after_the_runtime_has_started_warns(
-    context: Any, caplog: pytest.LogCaptureFixture
+def test_a_model_on_gpu_0_is_refused_after_a_late_init(
+    context: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    hvd.init("serial")
     context._context_handle = object()
-    devices.select_gpu(0, 4)
+    own = devices.select_gpu(2, 4)
     context._context_handle = None
-    assert "TensorFlow was initialized before hvd.init()" in caplog.text
+    monkeypatch.setattr(devices, "own_gpu", lambda: own)
+
+    def variable(device: str) -> Any:
+        return SimpleNamespace(_value=SimpleNamespace(device=f"/job:localhost/device:{device}"))
+
+    devices.check_placement([variable("GPU:2"), variable("CPU:0")])
+    with pytest.raises(LaunchError, match=r"tf\.device\(hvd\.device\(\)\)"):
+        devices.check_placement([variable("GPU:0")])
 
 
 def test_device_names_the_gpu_unless_the_script_hides_it(context: Any) -> None:
