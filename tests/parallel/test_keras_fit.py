@@ -695,7 +695,7 @@ def fit_by_hand(package, x, callbacks=(), **options):
 
 
 @pytest.mark.parametrize("package", PACKAGES)
-def test_plain_fit_warns_once_of_common_batches_and_files(package, folder, caplog):
+def test_plain_fit_warns_of_common_batches_and_refuses_common_files(package, folder, caplog):
     several_ranks()
     package = package_or_skip(package)
     x, y = samples(16)
@@ -709,10 +709,10 @@ def test_plain_fit_warns_once_of_common_batches_and_files(package, folder, caplo
     fit_by_hand(package, x[own], [] if hvd.rank() else writers("first"), y=y[own])
     assert not warned()
     for _ in range(2):
-        fit_by_hand(package, x, writers("common"), y=y, shuffle=False, epochs=2)
-    text = hvd.broadcast_object(caplog.text)
-    for phrase in ("train on the same batches", "common.keras and CSVLogger writes"):
-        assert text.count(phrase) == 1, text
+        fit_by_hand(package, x, y=y, shuffle=False, epochs=2)
+    assert hvd.broadcast_object(caplog.text).count("train on the same batches") == 1
+    with pytest.raises(OptionError, match=r"ModelCheckpoint writes .*common\.keras"):
+        fit_by_hand(package, x[own], writers("common")[:1], y=y[own])
 
 
 @pytest.mark.parametrize("package", ["keras", pytest.param("tf_keras", marks=pytest.mark.slow)])

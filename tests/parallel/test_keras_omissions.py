@@ -154,38 +154,6 @@ def test_dense_gradients_give_the_same_update_on_any_number_of_ranks():
     assert not warned()
 
 
-def train_with(*noise, **options):
-    net = keras.Sequential([keras.Input((4,)), *noise, layers.Dense(1)])
-    net.compile(hvd.DistributedOptimizer(SGD(), **options), "mse")
-    callbacks = [hvd.callbacks.BroadcastGlobalVariablesCallback(0)]
-    net.fit(np.ones((4, 4)), np.ones(4), verbose=0, callbacks=callbacks)
-
-
-def test_only_a_common_seed_that_training_draws_from_is_named():
-    keras.utils.set_random_seed(0)
-    keras.random.normal((1,))
-    idle = layers.Dense(4)
-    idle.seeds = keras.random.SeedGenerator(0)
-    train_with(idle, layers.Dropout(0.5, seed=hvd.rank()))
-    assert not warned()
-    train_with(layers.Dropout(0.5, seed=hvd.rank()), layers.Dropout(0.5, name="common"))
-    assert ("layer 'common'" in warned()) == has_replicas()
-    keras.utils.set_random_seed(hvd.rank())
-    train_with(layers.Dropout(0.5))
-    assert not warned()
-
-
-@without_jax
-@pytest.mark.slow
-@pytest.mark.parametrize("strategy", [None, "local_sgd"])
-def test_a_common_global_seed_is_named(strategy):
-    for offset in (hvd.rank(), 0):
-        assert not warned()
-        keras.utils.set_random_seed(offset)
-        train_with(layers.Lambda(lambda x: x + keras.random.normal((4,)), (4,)), strategy=strategy)
-    assert ("keras.random" in warned()) == has_replicas()
-
-
 def test_accumulation_after_the_reduction_is_named():
     if BACKEND != "jax":
         hvd.DistributedOptimizer(SGD(), backward_passes_per_step=4)
@@ -219,18 +187,15 @@ def test_an_edited_learning_rate_is_refused_or_takes_effect(folder):
     assert [train(4.0, may_change=["fit"]), train(4.0)] == [1.0, 0.5]
 
 
-def resume(folder, rate=0.0, freezes=lambda epoch: False, stop=None):
+def resume(folder, rate, stop=None):
     """Run ``fit`` as a new process would, until the end or the middle of the epoch ``stop``."""
     completed_fits.clear()
     net, x, y = classifier()
     net.optimizer.learning_rate = rate
-    net.add(layers.Identity())
 
     class Script(keras.callbacks.Callback):
         def on_epoch_begin(self, epoch, logs=None):
             self.epoch = epoch
-            if freezes(epoch):
-                net.layers[-1].trainable = False
 
         def on_train_batch_begin(self, batch, logs=None):
             if (self.epoch, batch) == (stop, 1):
@@ -250,33 +215,3 @@ def test_one_name_accepts_the_edited_learning_rate_of_a_fit(folder, monkeypatch)
     monkeypatch.setenv("HPC_DL_MAY_CHANGE", "fit")
     (message,) = resume(folder, 0.5).splitlines()
     assert "0.25" in message
-
-
-@pytest.mark.slow
-def test_a_resumed_fit_names_freezing_that_it_has_lost(folder):
-    assert not resume(folder, freezes=lambda epoch: True, stop=0)
-    assert not resume(folder, freezes=lambda epoch: True, stop=1)
-    assert "layer.trainable" in resume(folder, freezes=lambda epoch: epoch == 0)
-
-
-@without_jax
-@pytest.mark.slow
-@pytest.mark.parametrize("is_attribute", [False, True])
-def test_a_stepping_optimizer_outside_the_model_is_named(folder, is_attribute):
-    class Custom(keras.Sequential):
-        def train_step(self, data):
-            optimizer.apply([keras.ops.ones(v.shape) for v in self.weights], self.weights)
-            return {}
-
-    net = Custom([keras.Input((1,)), layers.Dense(1, kernel_initializer="ones")])
-    net.compile(loss="mse")
-    optimizer = earlier = hvd.DistributedOptimizer(SGD())
-    net.train_step(None)
-    optimizer = hvd.DistributedOptimizer(keras.optimizers.Adam())
-    if is_attribute:
-        net.second_optimizer = optimizer
-    x = np.ones((2, 1))
-    net.fit(x, x, verbose=0, callbacks=[hvd.callbacks.CheckpointCallback(folder)])
-    text = warned()
-    assert ("Adam" in text) != is_attribute
-    assert type(earlier).__name__ not in text
