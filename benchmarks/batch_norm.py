@@ -1,11 +1,11 @@
 """Benchmark the host's time per step for ResNet-50, whose batch norm statistics are broadcast.
 
-    python benchmarks/batch_norm.py [--steps 40]
+    python benchmarks/batch_norm.py [--steps 20] [--warm-up 11]
 
 It needs the CUDA build of torch and two GPUs. ``make bench NAME=statistics`` runs it on mock GPUs
 whose kernels do nothing; ``host.py`` describes the measurement. The variants take turns in the same
-processes, and train with SGD and gradient clipping. To compare two commits, run this file in both,
-and compare their ratios to DDP.
+processes, and train with SGD and gradient clipping. DDP broadcasts its buffers, as by default. To
+compare two commits, run this file in both, and compare their ratios to DDP.
 """
 
 import argparse
@@ -21,7 +21,7 @@ from printing import Results, show
 from torch import nn
 
 PEER = "DDP"
-VARIANTS = (PEER, "DDP without buffers", "hpc_dl", "hpc_dl with guard=False")
+VARIANTS = (PEER, "hpc_dl", "hpc_dl with guard=False")
 
 
 def make_step(variant: str) -> Step:
@@ -38,10 +38,9 @@ def make_step(variant: str) -> Step:
     model.cuda()
     parameters = list(model.parameters())
     optimizer: torch.optim.Optimizer = torch.optim.SGD(parameters, 0.1, momentum=0.9)
-    if variant.startswith(PEER):
+    if variant == PEER:
         model = nn.parallel.DistributedDataParallel(
             model,
-            broadcast_buffers=variant == PEER,
             gradient_as_bucket_view=True,
             batched_grad_copy=True,
         )
@@ -58,7 +57,7 @@ def make_step(variant: str) -> Step:
     return step
 
 
-def run_rank(steps: int) -> None:
+def run_rank(steps: int, warm_up: int) -> None:
     """Measure all variants, and print the means over the ranks."""
     import hpc_dl.torch as hvd
 
@@ -66,9 +65,11 @@ def run_rank(steps: int) -> None:
     torch.cuda.set_device(device)
     dist.init_process_group("nccl", device_id=device)
     hvd.init()
+    if "MOCK_GPU_SOCKETS" in os.environ:
+        torch.backends.cudnn.enabled = False  # The mock has no cuDNN.
     made = [make_step(variant) for variant in VARIANTS]
     meter = Meter()
-    turns = [[meter.measure(step) for step in made] for _ in range(WARM_UP + 1 + steps)]
+    turns = [[meter.measure(step) for step in made] for _ in range(warm_up + steps)]
     torch.cuda.synchronize()
     by_variant = zip(*turns[-steps:], strict=True)
     own = [[median(x) for x in zip(*samples, strict=True)] for samples in by_variant]
@@ -92,13 +93,14 @@ def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--steps", type=int, default=40, help="timed steps; default: %(default)s")
+    parser.add_argument("--steps", type=int, default=20, help="timed steps; default: %(default)s")
+    parser.add_argument("--warm-up", type=int, default=WARM_UP, help="default: %(default)s")
     parser.add_argument("--is-rank", action="store_true", help=argparse.SUPPRESS)
     args = parser.parse_args()
     if args.is_rank:
-        run_rank(args.steps)
+        run_rank(args.steps, args.warm_up)
         return
-    script = [os.path.abspath(__file__), "--is-rank", f"--steps={args.steps}"]
+    script = [os.path.abspath(__file__), "--is-rank", *sys.argv[1:]]
     command = [sys.executable, "-m", *LAUNCHERS["hpc-dl"], *script]
     subprocess.run(command, timeout=TIMEOUT_SECONDS, check=True)
 

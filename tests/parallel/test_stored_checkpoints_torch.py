@@ -52,7 +52,8 @@ def resume(release, tmp_path):
             assert sorted(np.ravel(hvd.allgather_object(batch))) == sorted(stored.ravel())
             training.step(stored[hvd.rank()].tolist())
         assert training.parameters() == pytest.approx(expected["final"], abs=1e-7)
-        assert training.buffers() == pytest.approx(expected["buffers"][hvd.rank()], abs=1e-7)
+        # The releases stored the statistics of each rank. A step gives all those of the first.
+        assert training.buffers() == pytest.approx(expected["buffers"][0], abs=1e-7)
     else:
         left = hvd.allgather_object([int(i) for i in training.sampler])
         assert sorted(i for own in left for i in own) == sorted(

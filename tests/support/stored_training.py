@@ -72,7 +72,7 @@ class Training:
         return numbers
 
     def buffers(self):
-        """Return the statistics of the normalization, which differ between the ranks."""
+        """Return the statistics of the normalization."""
         return [x for buffer in self.model.buffers() for x in buffer.flatten().tolist()]
 
 
