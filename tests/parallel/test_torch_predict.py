@@ -179,7 +179,8 @@ def test_models_that_communicate(device, kind, count):
     model = copy.deepcopy(alone)
     if kind == "pipeline":
         mesh = hvd.mesh(pipeline=2)
-        example = torch.ones(4, 4)
+        model.to(device)
+        example = torch.ones(4, 4, device=device)
         model = hvd.pipeline(model.layers, microbatches=2, example_inputs=example, mesh=mesh)
     elif kind == "tensor":
         plan = {"layers.0": "colwise", "layers.2": "rowwise"}
