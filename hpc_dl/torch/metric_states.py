@@ -16,9 +16,8 @@ from torchmetrics.utilities import data
 
 from hpc_dl.comm import Op
 from hpc_dl.comm.small_collectives import differs_across_ranks
-from hpc_dl.torch.backend.default_group import has_foreign_group
 from hpc_dl.torch.collectives import allgather, allreduce
-from hpc_dl.world import CallSignature, allgather_object, current, is_initialized
+from hpc_dl.world import CallSignature, allgather_object, current
 from hpc_dl.world.calls import METRIC, row_of
 
 if TYPE_CHECKING:
@@ -36,11 +35,6 @@ _OPS = (
     (data.dim_zero_max, Op.MAX),
 )
 _MISSING = object()
-
-
-def combines_metrics() -> bool:
-    """Return whether the job has several ranks, and the script has no process group of its own."""
-    return is_initialized() and current().comm.size > 1 and not has_foreign_group()
 
 
 def combine_states(metric: "Metric") -> None:

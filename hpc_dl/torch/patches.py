@@ -327,8 +327,15 @@ def live_optimizers() -> list[torch.optim.Optimizer]:
     reads=["jit_distributed_available", "Metric._sync_dist"],
     feature="torchmetrics metrics that cover all ranks",
 )
-def synchronize_metrics(module: Any) -> None:
-    """Let a torchmetrics metric synchronize over the job's ranks, unless it names other ones."""
+def synchronize_metrics(
+    module: Any, combines_metrics: Callable[[], bool], combine_states: Callable[[Any], None]
+) -> None:
+    """Let a torchmetrics metric synchronize over the job's ranks, unless it names other ones.
+
+    Args:
+        combines_metrics: Returns False if torchmetrics should be left to itself.
+        combine_states: Replaces a metric's states by those of all ranks.
+    """
     own_sync = module.Metric.sync
 
     @wraps(own_sync)
@@ -339,8 +346,6 @@ def synchronize_metrics(module: Any) -> None:
         should_sync: bool = True,
         distributed_available: Callable[[], bool] | None = None,
     ) -> None:
-        from hpc_dl.torch.metric_states import combine_states, combines_metrics
-
         run = partial(own_sync, metric, dist_sync_fn, process_group, should_sync)
         is_distributed = distributed_available or metric.distributed_available_fn
         has_group = process_group is not None or metric.process_group is not None
