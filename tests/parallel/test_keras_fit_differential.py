@@ -140,6 +140,7 @@ def compare(case):
     assert not omissions.reported, case
 
 
+@pytest.mark.usefixtures("device")
 @pytest.mark.parametrize("package", PACKAGES)
 @pytest.mark.parametrize("program", PROGRAMS)
 def test_unequal_and_empty_shares(program, package):
