@@ -204,7 +204,8 @@ def test_a_case_trains_and_resumes(case, device, counted, tmp_path, monkeypatch,
     recommended.assert_same_update(case, weights - before, expected)
     recommended.assert_compressed(case, traffic, first.reducer.traffic(), SCATTERED)
     recommended.assert_periodic_checks(case, checks)
-    assert has_decided == ([True] if case.compression == "auto" else [])
+    # Repeated passes end the trial of fp8 early.
+    assert has_decided == ([case.scheme == "fp8"] if case.compression == "auto" else [])
     # A GradScaler reads its overflow flag, unless the optimizer is fused.
     assert counts.syncs <= (case.precision == "float16" and case.optimizer != "fused"), counts
 

@@ -25,6 +25,7 @@ from hpc_dl.compress import Policy
 from hpc_dl.compress.device import stays_on_device
 from hpc_dl.core.arrays import Bucket, BucketLayout, Parameter, host_view, is_host_device
 from hpc_dl.core.arrays.gpus import DeviceTimer, refuse_capture
+from hpc_dl.core.patches import at_end_of_backward
 from hpc_dl.errors import OptionError
 from hpc_dl.sync import Reducer, Saved, Traffic
 from hpc_dl.sync.bucket_compression import BucketCompression
@@ -244,7 +245,8 @@ class PassWatch:
     """Finds out whether the script applies averaged gradients, discards them, or adds to them.
 
     DDP does not tell its hook where a step ends, so this observes the optimizers, and whether the
-    script has cleared one gradient. That is the first to become ready, so no bucket precedes it.
+    script has cleared one gradient. That is the first to become ready, so no bucket precedes it,
+    and no other view of its bucket has changed their common version counter.
     """
 
     def __init__(self, compression: OptimizerCompression, named: NamedParameters):
@@ -255,6 +257,10 @@ class PassWatch:
         self._is_averaged = False
         """Whether gradients were averaged since the last update."""
         self._has_joined = False
+        self._has_repeats = False
+        """Whether the script is known to add to averaged gradients."""
+        self._version = -1
+        """The version of the averaged gradient, which is recorded only after such a repeat."""
         _all_watches().add(self)
 
     def watch(self, p: torch.Tensor) -> None:
@@ -269,6 +275,12 @@ class PassWatch:
                 self._hook.remove()
             self._parameter = p
             self._hook = p.register_hook(_WeakHook(self._before_accumulation))
+        if self._has_repeats:
+            # DDP writes its results in a callback that it queues later than this one.
+            at_end_of_backward(lambda: at_end_of_backward(partial(self._record, p)))
+
+    def _record(self, p: torch.Tensor) -> None:
+        self._version = -1 if p.grad is None else p.grad._version
 
     def is_updated_by(self, optimizer: torch.optim.Optimizer) -> bool:
         """Return whether an optimizer holds any of the model's parameters."""
@@ -292,10 +304,12 @@ class PassWatch:
         if compression.has_uncommitted or compression.compounding_scheme() is not None:
             assert self._parameter is not None
             grad = self._parameter.grad
-            # Only the values reveal `grad.data.zero_()`. A plain loop never gets here.
-            if grad is None or not to_dense(grad).any():
+            # Only the values reveal `grad.data.zero_()`, but a loop that is known to repeat passes
+            # must not wait for the device in each of them.
+            if grad is None or (grad._version != self._version and not to_dense(grad).any()):
                 compression.roll_back()
             else:
+                self._has_repeats = True
                 compression.check_repeat("Run all passes but the last under no_sync()")
 
 
