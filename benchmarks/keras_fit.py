@@ -56,7 +56,8 @@ def convolutional(layers: Any, normalizes: bool = False) -> list[Any]:
     for filters in (32, 64):
         found.append(layers.Conv2D(filters, 3, activation="relu"))
         if normalizes:
-            found.append(layers.BatchNormalization(synchronized=True))
+            # Only TensorFlow's strategy needs the option; hvd.fit and JAX synchronize anyway.
+            found.append(layers.BatchNormalization(synchronized=BACKEND == "tensorflow"))
         found.append(layers.MaxPooling2D())
     return [*found, layers.Flatten(), layers.Dense(10)]
 
