@@ -114,7 +114,9 @@ class Dealt(Share):
             from hpc_dl.keras.fitting import pipelines
 
             spec = self._spec_of_share(self._spec_of_batch(model))
-            self._dataset = pipelines.DealtDataset(self, spec, self._begin_on_tensorflow)
+            self._dataset = pipelines.DealtDataset(
+                self, spec, self._begin_on_tensorflow, self.count
+            )
 
     # --- for subclasses ---------------------------------------------------------------
 

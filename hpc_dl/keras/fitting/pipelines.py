@@ -1,7 +1,7 @@
 """The parts of ``hvd.fit`` that need TensorFlow: the script's pipelines, and our own."""
 
 from collections.abc import Callable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import keras
 import numpy as np
@@ -9,9 +9,7 @@ import tensorflow as tf
 
 from hpc_dl.keras.backend import NAME
 from hpc_dl.keras.fitting.arrays import Nested
-
-if TYPE_CHECKING:
-    from hpc_dl.keras.fitting.dealing import Dealt
+from hpc_dl.keras.fitting.shares import Share
 
 Dataset = Any
 
@@ -92,11 +90,19 @@ class DealtDataset(tf.data.Dataset):
     Args:
         spec: The signature of the batches.
         begin: Ends the previous pass, and returns the batches of the next.
+        count: Returns their number, or None if it is unknown.
     """
 
-    def __init__(self, share: "Dealt", spec: Nested, begin: Callable[[], Iterator[Nested]]):
+    def __init__(
+        self,
+        share: Share,
+        spec: Nested,
+        begin: Callable[[], Iterator[Nested]],
+        count: Callable[[], int | None],
+    ):
         self.share = share
         self._begin = begin
+        self._count = count
         self._batches: Iterator[Nested] = iter(())
         self._iterator: Any = None
         specs = keras.tree.flatten(spec)
@@ -128,7 +134,7 @@ class DealtDataset(tf.data.Dataset):
 
     def cardinality(self) -> Any:
         """Return the current number of batches, which Keras 2 reads for each epoch."""
-        return tf.constant(self.share.count() or tf.data.UNKNOWN_CARDINALITY, tf.int64)
+        return tf.constant(self._count() or tf.data.UNKNOWN_CARDINALITY, tf.int64)
 
     @property
     def element_spec(self) -> Nested:
