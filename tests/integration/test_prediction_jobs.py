@@ -60,6 +60,7 @@ def launch(folder, ranks, event="", **variables):
         pytest.param("earlier signal", marks=pytest.mark.slow),
     ],
 )
+@pytest.mark.promise("Predictions resume.")
 def test_a_job_continues_on_another_world_size(tmp_path, event):
     import pyarrow.parquet as pq
 

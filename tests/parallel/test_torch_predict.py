@@ -46,6 +46,7 @@ def network():
 
 
 @pytest.mark.parametrize("count", [1, 16, 37])
+@pytest.mark.promise("Predictions of one process.")
 def test_the_outputs_are_those_of_one_process(device, count):
     model = network().to(device)
     dataset = samples(count)
