@@ -79,10 +79,10 @@ def _tagger(package, *middle, mask=False):
 
 def _segmenter(package):
     layers = package.layers
-    convolution = layers.Conv2D(3, 3, padding="same", use_bias=False)
+    hidden = layers.Dense(3, use_bias=False)  # TensorFlow's mock GPUs cannot run Conv2D.
     norm = layers.BatchNormalization(momentum=0.5)
-    head = layers.Conv2D(1, 1, activation="sigmoid")
-    return package.Sequential([package.Input((4, 4, 2)), convolution, norm, head])
+    head = layers.Dense(1, "sigmoid")
+    return package.Sequential([package.Input((4, 4, 2)), hidden, norm, head])
 
 
 def _sgd(package):
