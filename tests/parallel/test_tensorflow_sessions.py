@@ -186,7 +186,6 @@ def test_training_equals_one_process(options, resource):
         np.testing.assert_allclose(weight, wanted, atol=1e-6)
 
 
-@pytest.mark.slow
 def test_uniform_quantization_is_refused_with_adam():
     hvd.init()
     with pytest.raises(OptionError, match=r"AdamOptimizer.*'fp8'"):
@@ -194,6 +193,7 @@ def test_uniform_quantization_is_refused_with_adam():
     hvd.DistributedOptimizer(v1.train.MomentumOptimizer(0.1, 0.9), compression="int8")
 
 
+@pytest.mark.slow
 def test_compression_keeps_the_replicas_equal():
     hvd.init()
     batches = [[hvd.rank()]] * 3
