@@ -117,7 +117,7 @@ def weigh(gradients: Sequence[Any]) -> list[Any]:
     step = current_step()
     if step is None or step.is_even:
         return list(gradients)
-    weighted = []
+    weighted: list[Any] = []
     for gradient in gradients:
         if gradient is None:
             weighted.append(None)

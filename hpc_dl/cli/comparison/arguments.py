@@ -24,11 +24,12 @@ class Arguments(NamedTuple):
     shown: Mapping[str, str]
     array: str = ""
     """The array of which the run is a task, if any."""
-    index: str = ""
+    task: str = ""
+    """The index of that task."""
 
     def with_index(self) -> "Arguments":
         """Add the task's index, from which its script may have taken a seed or other settings."""
-        task = {TASK: self.index}
+        task = {TASK: self.task}
         return self._replace(values={**self.values, **task}, shown={**self.shown, **task})
 
 
@@ -90,7 +91,7 @@ def _by_column(words: Sequence[str]) -> dict[str, str]:
     >>> _by_column(["--lr", "0.1", "--amp", "model.depth=4", "--run-dir=a", "--tag", "a b"])
     {'lr': '0.1', 'amp': 'yes', 'model.depth': '4', 'tag': 'a b'}
     """
-    columns = {}
+    columns: dict[str, str] = {}
     for name, value in by_name(words).items():
         if name != "--run-dir":
             short = column_name(name)

@@ -32,7 +32,7 @@ def runs_on_first_rank(callback: object, package: Any) -> bool:
 
 def written_files(callbacks: Sequence[Any], model: Any) -> Files:
     """Return the files that this rank's callbacks write."""
-    files = {}
+    files: Files = {}
     for package in (keras, keras_of(model) or keras):
         for name, attribute in _PATHS.items():
             kind = getattr(package.callbacks, name, None)

@@ -69,8 +69,8 @@ class Broadcast:
         self._found = WeakIdKeyDictionary()
         self.layers = weakref.WeakValueDictionary[str, _NormBase]()
         for layer in _live_layers():
-            if (name := self._stored_name(layer.running_mean)) is not None:
-                self.layers[name] = layer
+            if (key := self._stored_name(layer.running_mean)) is not None:
+                self.layers[key] = layer
 
     def name_of(self, p: torch.Tensor) -> str | None:
         """Return a parameter's name if it was broadcast, and remember it in case its data moves."""
