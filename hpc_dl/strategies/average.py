@@ -248,7 +248,7 @@ class WeightedAverage:
         self._reducers.compression.load_state_dict({})
 
     def _names(self) -> list[str]:
-        return [segment.name for segment in self._segments]
+        return [str(segment.name) for segment in self._segments]  # no subclass, for checkpoints
 
 
 def mean_of_ranks(group: Group, label: str, values: Array, weight: float) -> Array | None:

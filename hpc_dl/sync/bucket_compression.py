@@ -332,7 +332,8 @@ def _by_parameter(
         }
         if exchange.scheme.compressor.default_warmup:
             state[WARMUP_KEY] = np.array(exchange.scheme.warmup, np.int64)
-        saved[segment.name] = state | {"step": np.array(step, np.int64), "guard": guard.copy()}
+        state |= {"step": np.array(step, np.int64), "guard": guard.copy()}
+        saved[str(segment.name)] = state  # A checkpoint cannot hold a subclass of str.
     return saved
 
 

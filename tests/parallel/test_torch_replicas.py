@@ -11,6 +11,7 @@ from torch import nn
 from torch.optim import LBFGS, SGD
 
 import hpc_dl.torch as hvd
+from hpc_dl.checkpoint import Checkpointer
 from hpc_dl.errors import MismatchError, ReplicaDivergenceError
 
 pytestmark = [
@@ -273,11 +274,27 @@ def test_a_mismatch_gives_the_position_and_the_shapes(options):
         step(model, wrap(model, **options))
 
 
-def test_saved_state_keeps_the_generated_names_as_plain_strings():
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"compression": "topk:ratio=0.5,warmup=0"},
+        {"compression": "powersgd:warmup=0"},
+        {"compression": "topk:ratio=0.5,warmup=0", "shard": "optimizer"},
+        {"compression": "topk:ratio=0.5,warmup=0", "strategy": "local_sgd:every=1"},
+        {"strategy": "gossip"},
+        {"strategy": "parameter_server"},
+    ],
+    ids=str,
+)
+def test_a_checkpoint_holds_the_state_of_parameters_without_names(options, tmp_path):
     torch.manual_seed(0)
     model = nn.Linear(4, 8192)
-    optimizer = wrap(model, compression="topk:ratio=0.5,warmup=0")
-    step(model, optimizer)
-    saved = pickle.loads(pickle.dumps(optimizer.compression_state()))
-    assert "allreduce.noname.0.0" in saved
-    assert set(map(type, saved)) == {str}
+    optimizer = wrap(model, **options)
+    with Checkpointer(hvd.broadcast_object(tmp_path)) as checkpoint:
+        checkpoint.track(model=model, optimizer=optimizer).restore()
+        step(model, optimizer)
+        checkpoint.step()
+        checkpoint.save()
+        optimizer.finish()
+    if list(options) == ["compression"]:
+        assert list(map(repr, optimizer.compression_state())) == ["'allreduce.noname.0.0'"]

@@ -186,7 +186,7 @@ def test_hydra_does_not_call_srun_unless_hosts_are_given(tmp_path: Path) -> None
     assert job.environment["I_MPI_HYDRA_BOOTSTRAP"] == "fork"
     # A job that a rank starts does not inherit it.
     rank = {**job.environment, SOCKET: "/tmp/x"}
-    assert start_environment(None, rank).keys() == {*ELSEWHERE, "OMP_NUM_THREADS"}
+    assert start_environment(None, rank).keys() == {*ELSEWHERE, "OMP_NUM_THREADS", "PYTHONHASHSEED"}
     assert plan_job(Request(str(script)), hydra, rank).environment["HYDRA_LAUNCHER"] == "fork"
     there = Request(str(script), ranks=2, mpirun_options=["-hosts", "node1"])
     assert "HYDRA_LAUNCHER" not in plan_job(there, hydra, ELSEWHERE).environment
