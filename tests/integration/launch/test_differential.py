@@ -38,6 +38,7 @@ def run() -> Iterator[Run]:
     environment = {name: value for name, value in os.environ.items() if name != "PYTHONUNBUFFERED"}
     # torchrun sets no variables for MPI, so each rank starts a world of its own.
     environment |= {"OMPI_MCA_osc": "^ucx", "HPC_DL_SHUTDOWN_TIMEOUT": str(TIMEOUT)}
+    environment["PYTHONHASHSEED"] = "1"  # Only our launcher would set it otherwise.
     servers = {
         name: subprocess.Popen(
             [sys.executable, HERE / "preloaded.py", name],
