@@ -5,6 +5,7 @@
 | ``loop`` | runs a rank's batches, in step with the other ranks |
 | ``batches`` | the sources of batches, and their division among the ranks |
 | ``outputs`` | checks the outputs of a batch, and copies them to the host |
+| ``consistency`` | checks that the ranks have the same samples and model |
 | ``team`` | the collectives |
 | ``progress`` | the progress bar, and the position that ``hpc-dl status`` shows |
 | ``gathering`` | keeps the result in memory, and gives it to every rank |

@@ -26,6 +26,8 @@ class Indexed(NamedTuple):
     """Takes numbers and the prediction's seed, and yields these batches in the given order."""
     layout: Mapping[str, int | None]
     """The settings that decide what a number means, such as the batch size."""
+    selection: int | None = None
+    """A hash of up to 52 bits, if the samples have been selected from a larger dataset."""
 
 
 class Stream(NamedTuple):
@@ -68,21 +70,26 @@ def divide(missing: Sequence[range], rank: int, size: int) -> list[range]:
 
 
 def indexed_steps(
-    source: Indexed, seed: int, missing: Sequence[range], share: tuple[int, int], stored: int | None
+    source: Indexed, seed: int, missing: Sequence[range], share: tuple[int, int], common: int | None
 ) -> Generator[Step, None, None]:
     """Yield a rank's steps. All ranks have equally many, because the model may communicate.
 
     Args:
         missing: The batches that the job has to compute.
         share: The index of this rank's share, and the number of shares.
-        stored: A batch that all ranks compute first, to compare it with an earlier start's.
+        common: A batch that all ranks compute first, to compare their outputs with each other or
+            with an earlier start's. If it is the first missing one, the first share keeps it.
     """
+    is_new = bool(missing) and missing[0].start == common
+    if is_new:
+        missing = [missing[0][1:], *missing[1:]]
     own = divide(missing, *share)
     count = sum(map(len, own))
     fillers = -(-sum(map(len, missing)) // share[1]) - count
-    first = [] if stored is None else [stored]
+    first = [] if common is None else [common]
     numbers = _Concatenation([range(x, x + 1) for x in first] + own + [range(1)] * fillers)
-    kept = chain(repeat(False, len(first)), repeat(True, count), repeat(False, fillers))
+    keeps_first = [is_new and share[0] == 0] * len(first)
+    kept = chain(keeps_first, repeat(True, count), repeat(False, fillers))
     for number, batch, is_kept in zip(numbers, source.read(numbers, seed), kept, strict=True):
         yield Step(number, batch, is_kept)
 

@@ -7,7 +7,7 @@ their status after the same call. So a model may communicate, and all ranks stop
 import logging
 import os
 import time
-from collections.abc import Callable, Generator, Iterable
+from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import ExitStack, closing, suppress
 from typing import TYPE_CHECKING, Any
 
@@ -31,6 +31,7 @@ from hpc_dl.prediction.batches import (
     shares_of_meshes,
     stream_steps,
 )
+from hpc_dl.prediction.consistency import REPEATS, check_same_outputs, check_same_selection
 from hpc_dl.prediction.gathering import Gathering
 from hpc_dl.prediction.outputs import Copier, Outputs, check_kinds, flatten
 from hpc_dl.prediction.progress import PredictionProgress
@@ -56,6 +57,7 @@ def predict(
     show: bool | None = None,
     share: tuple[int, int] | None = None,
     copier: Copier | None = None,
+    compare_ranks: bool = False,
 ) -> Any:
     """Compute each batch once, and return or store the outputs in input order. Collective.
 
@@ -67,6 +69,8 @@ def predict(
         share: The index of this rank's share of the batches, and the number of shares. By default,
             they follow from the job's meshes.
         copier: Copies outputs to the host. By default, the result consists of NumPy arrays.
+        compare_ranks: Whether all ranks compute one batch of an `Indexed` source, and compare its
+            outputs. A caller that can compare the weights and the data themselves needs no batch.
     """
     group = world.current().group
     description = "of a stream"
@@ -82,13 +86,15 @@ def predict(
         watcher = None
         while True:
             try:
+                if isinstance(source, Indexed) and source.selection is not None:
+                    check_same_selection(team, source.selection)
                 if to is not None and directory is None:
                     directory = _directory(team, to, source, verify, may_change)
                     stack.callback(directory.release)
                 if directory is not None and watcher is None:
                     watcher = _watch_for_stops(team, stack)
                 run = _Run(team, compute, source, copier or Copier(), directory, watcher)
-                return run.run(seed, share, to is not None if show is None else show)
+                return run.run(seed, share, to is not None if show is None else show, compare_ranks)
             except RanksChangedError:
                 team = Team(group, description)
                 share = None
@@ -170,6 +176,7 @@ class _Run:
         """The first outputs of the job without their values, once the ranks have compared them."""
         self._is_holder = True
         """Whether this is the one rank of its share that keeps the outputs."""
+        self._compares_ranks = False
         self._pending: tuple[Outputs, bool, Callable[[], None] | None] | None = None
         """The last outputs, whether to keep them, and the wait for their copy to the host."""
         self._error: HpcDlError | None = None
@@ -181,7 +188,7 @@ class _Run:
         self._exchange_seconds = 0.0
         self._longest_gap = 0.0
 
-    def run(self, seed: int, share: tuple[int, int] | None, show: bool) -> Any:
+    def run(self, seed: int, share: tuple[int, int] | None, show: bool, compare_ranks: bool) -> Any:
         """Compute this rank's batches, and return the result unless it is stored."""
         team = self._team
         directory = self._directory
@@ -190,7 +197,7 @@ class _Run:
         self._batches_per_step = share[1]
         self._seed = team.broadcast("seed", seed)
         missing = [range(self._batches or 0)]
-        stored = None
+        common = None
         with ExitStack() as stack:
             if directory is not None:
                 directory.open(team, self._seed)
@@ -198,14 +205,18 @@ class _Run:
                 self._seed = directory.seed
                 self._keep = directory.writer.add
                 missing = directory.missing
-                stored = directory.stored_batch
+                common = directory.stored_batch
             if isinstance(self._source, Stream):
                 steps = stream_steps(self._source, self._seed, share, self._digest)
             else:
-                steps = indexed_steps(self._source, self._seed, missing, share, stored)
-            # The batches of earlier starts, less the step that recomputes one of them.
+                self._compares_ranks = compare_ranks and share[1] > 1
+                if self._compares_ranks and common is None:
+                    common = 0
+                steps = indexed_steps(self._source, self._seed, missing, share, common)
+            # The batches of earlier starts, less those that the first step only repeats.
             self._before = (self._batches or 0) - sum(map(len, missing))
-            self._before -= share[1] * (stored is not None)
+            if common is not None:
+                self._before -= share[1] - any(common in span for span in missing)
             self._progress = PredictionProgress(
                 self._batches, show and team.rank == 0, directory is not None and team.rank == 0
             )
@@ -291,9 +302,22 @@ class _Run:
             )
         empty = outputs._replace(columns={path: x[:0] for path, x in outputs.columns.items()})
         self._first = team.broadcast("structure", empty, int(holders[0]))
+        if self._compares_ranks:
+            repeats = self._repeat(outputs.number)
+            check_same_outputs(team, self._first, outputs, self._is_holder, repeats)
         if self._directory is not None:
             self._directory.begin(self._first, outputs if team.rank == holders[0] else None)
         self._pending = outputs, is_kept, None
+
+    def _repeat(self, number: int) -> Iterator[Outputs]:
+        """Read and compute a batch several times. Each item is collective."""
+        assert isinstance(self._source, Indexed)
+        for batch in self._source.read([number] * REPEATS, self._seed):
+            self._step(Step(number, batch, is_kept=False))
+            self._agree([])
+            outputs, _ = self._take_pending()
+            assert outputs is not None
+            yield outputs
 
     def _agree(self, row: list[float]) -> list[float]:
         """Return the maxima of ``row``, unless a rank has an error or has read another stream."""

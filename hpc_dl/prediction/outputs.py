@@ -1,7 +1,7 @@
 """Check the outputs of a batch, and copy them to the host."""
 
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import cache
 from typing import Any, NamedTuple, TypeAlias
 
@@ -90,6 +90,30 @@ def flatten(result: object, number: int, rows: int | None, copier: Copier) -> Ou
     Raises:
         DataError: An output has no entry for each sample, or cannot be copied.
     """
+    try:
+        return _flatten(result, number, rows, copier)
+    except DataError as error:
+        if (path := _tuple_of_length(result, rows, ())) is None:
+            raise
+        # The usual collate_fn for detection gives the targets as a tuple.
+        raise DataError(
+            f"{error}. If the tuple {name_of(path)} has one entry for each sample, return it as a "
+            "list"
+        ) from None
+
+
+def _tuple_of_length(value: object, length: int | None, path: Path) -> Path | None:
+    """Return the path of a tuple that has been taken for so many outputs, if there is one."""
+    members: Iterable[tuple[Any, object]] = value.items() if isinstance(value, dict) else ()
+    if isinstance(value, tuple) and not _is_text(value):
+        if len(value) == length:
+            return path
+        members = enumerate(value)
+    found = (_tuple_of_length(member, length, (*path, key)) for key, member in members)
+    return next((x for x in found if x is not None), None)
+
+
+def _flatten(result: object, number: int, rows: int | None, copier: Copier) -> Outputs:
     columns: dict[Path, Column] = {}
     kinds: dict[Path, Kind] = {}
     values: dict[Path, Any] = {}

@@ -20,6 +20,7 @@ from hpc_dl.prediction import Batch, Indexed, Stream
 from hpc_dl.prediction.batches import batch_seed
 from hpc_dl.prediction.outputs import Copier, FromTensor
 from hpc_dl.torch.basics import device
+from hpc_dl.torch.loading.draws import plain
 from hpc_dl.torch.loading.seeds import RandomStates, derive_seed
 from hpc_dl.torch.loading.workers import torch_loader
 
@@ -52,7 +53,8 @@ def predict(
     themselves. Neither the batches nor their random numbers depend on the number of ranks.
 
     All ranks call the function equally often, so the model may communicate. A rank that has run
-    out of batches therefore computes one again, and drops the result.
+    out of batches therefore computes one again, and drops the result. All ranks also compute the
+    first batch, to check that they have the same data and weights.
 
     >>> model.eval()  # doctest: +SKIP
     >>> scores, labels = hvd.predict(  # doctest: +SKIP
@@ -69,8 +71,8 @@ def predict(
         batch_size: The samples in one call. With None, each item of the dataset is a batch.
         to: A new directory on a shared file system, to which the outputs are written as Parquet.
             The job then stops on request, and the same command continues it on any number of ranks.
-        verify: Whether a continuation recomputes one stored batch, and refuses a difference beyond
-            rounding. Pass False if the function samples.
+        verify: Whether to refuse outputs for one batch that differ between the ranks, or from those
+            that an earlier start has stored. Pass False if the function samples.
         may_change: Patterns for the arguments and files in which a continuation may differ, as for
             a ``Checkpointer``.
         seed: Decides the random numbers of torch, NumPy and ``random`` for each batch. By default,
@@ -91,6 +93,7 @@ def predict(
         OptionError: An argument reorders or drops samples, or ``to`` is given for a stream.
         DataError: An output has another number of rows than its batch, the outputs differ between
             batches, the result does not fit into memory, or the ranks read different streams.
+        MismatchError: The ranks have different datasets or weights.
         CheckpointError: ``to`` cannot be written, is in use, or holds another prediction.
         MissingComponentError: ``to`` is given, and pyarrow is not installed.
         Interrupted: The job was asked to stop, and has stored its batches in ``to``.
@@ -105,7 +108,10 @@ def predict(
         layout = {"samples": len(cast("Sized", dataset)), "batch_size": batch_size}
         if seed is not None:
             layout["seed"] = int(seed)
-        source = Indexed(len(settings), partial(_read_indexed, settings), layout)
+        selection = None
+        if isinstance(dataset, data.Subset):
+            selection = int.from_bytes(derive_seed(plain(dataset.indices))[:6])
+        source = Indexed(len(settings), partial(_read_indexed, settings), layout, selection)
     if seed is None:
         seed = _new_seed(settings.generator)
     with _seeding() as seed_generators, torch.no_grad():
@@ -123,6 +129,7 @@ def predict(
             may_change=may_change,
             share=None if rank is None or size is None else (rank, size),
             copier=_TensorCopier(),
+            compare_ranks=verify,
         )
 
 

@@ -12,7 +12,7 @@ from torch.utils import data
 
 import hpc_dl.torch as hvd
 from hpc_dl import world
-from hpc_dl.errors import DataError, OptionError
+from hpc_dl.errors import DataError, MismatchError, OptionError
 
 pytestmark = [
     pytest.mark.ranks(2),
@@ -141,6 +141,27 @@ def test_a_stream_that_shards_itself_is_refused():
         hvd.predict(lambda x: x, Sharded(), 2)
 
 
+def test_ranks_with_other_samples_or_weights_are_refused(device):
+    if hvd.size() == 1:
+        pytest.skip("needs several ranks")
+    model = network().to(device)
+    dataset = samples(12)
+    own = range(hvd.rank(), 12, hvd.size())
+
+    def score(batch):
+        return model(batch[0].to(device)).bfloat16()
+
+    with pytest.raises(MismatchError, match="Subset's indices differ"):
+        hvd.predict(lambda batch: batch[1], data.Subset(dataset, own), 4)
+    with pytest.raises(MismatchError, match="different data or weights"):
+        hvd.predict(score, [dataset[i] for i in own], 4)
+    if hvd.rank() == 0:  # As if it alone had loaded the best model.
+        model[-1].reset_parameters()
+    with pytest.raises(MismatchError, match="different data or weights"):
+        hvd.predict(score, dataset, 4)
+    assert len(hvd.predict(score, data.Subset(dataset, range(9)), 4, verify=False)) == 9
+
+
 def test_arguments_that_reorder_or_drop_are_refused():
     for name in ("shuffle", "drop_last", "sampler", "batch_sampler"):
         with pytest.raises(OptionError, match=f"{name}="):
@@ -158,7 +179,7 @@ def test_the_host_waits_for_one_event_per_batch(device, counted):
     x = torch.ones(4, 2, device=device)
     with counted() as counts:
         hvd.predict(lambda _: (x * 2, x * 3, list(x)), range(40 * hvd.size()), 4)
-    assert counts.syncs == 10, counts
+    assert counts.syncs == 10 + (hvd.size() > 1), counts
 
 
 class Wrapped(nn.Module):

@@ -36,8 +36,9 @@ def first_rank(size, steps, folder, monkeypatch):
         return np.zeros((len(x), 8), np.float32)
 
     source = indices(size * 4 * 1000, 4)
+    to = folder / f"{size}-{steps}"
     with measured(folder, lines=True) as used, pytest.raises(Interrupted):
-        prediction.predict(compute, source, to=folder / f"{size}-{steps}", show=False)
+        prediction.predict(compute, source, to=to, show=False, compare_ranks=True)
     files = list(folder.glob(f"{size}-{steps}.partial/*.journal"))
     return np.array([comm.calls.total(), comm.received, used.lines, used.files.total(), len(files)])
 
@@ -54,7 +55,7 @@ def test_a_rank_writes_one_file_and_its_steps_cost_the_same_at_any_size(tmp_path
         assert (messages, operations, files) == (2, 0, 0)  # One agreement, and one all-reduce.
         assert received <= 128
         assert short[0] <= 60
-        assert short[1] <= 8 * size + 5000  # One integer of each rank, once.
+        assert short[1] <= 8 * size + 10_000  # One integer of each rank, and 512 compared values.
         assert short[4] == 1
         per_exchange.append(lines)
     assert max(per_exchange) <= per_exchange[0] + 50

@@ -1,6 +1,7 @@
 """Read the arguments with which a run was started."""
 
 import os
+import re
 import shlex
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
@@ -34,7 +35,10 @@ class Arguments(NamedTuple):
 
 
 def read_arguments(run: Path, read_submission: Callable[[Path], record.Record]) -> Arguments | None:
-    """Return the arguments of a run's last start, or None if this user cannot know them.
+    """Return the arguments of a run, or None if this user cannot know them.
+
+    Each script that has reported in the run contributes those of its last start, so an evaluation
+    does not hide the arguments of the training.
 
     Args:
         run: The run directory.
@@ -45,8 +49,7 @@ def read_arguments(run: Path, read_submission: Callable[[Path], record.Record]) 
     submitted = None if folder is None else read_submission(folder)
     if submitted is not None and not submitted.command:  # another user's summary
         return None
-    commands = [start.command for start in read_starts(run) if start.command]
-    command = [str(word) for word in commands[-1]] if commands else []
+    commands = [[str(word) for word in x.command] for x in read_starts(run) if x.command]
     variables: Mapping[str, object] = {}
     array = index = ""
     if submitted is not None:
@@ -55,24 +58,36 @@ def read_arguments(run: Path, read_submission: Callable[[Path], record.Record]) 
             array, index = str(folder), run.name
         elif submitted.jobs:
             array, _, index = submitted.jobs[-1].partition("_")
-        if submitted.tasks or not command:
-            command = _submitted_command(submitted, index)
+        if submitted.tasks or not commands:
+            commands = [_submitted_command(submitted, index)]
         if submitted.tasks:
             index = ""  # The grid identifies a task of a sweep.
-    if not command:
+    commands = [x[1:] if x[0] == "-m" else x for x in commands if x]
+    by_script = {os.path.basename(x[0]): _without_run(x[1:], run) for x in commands}
+    if not by_script:
         return None
-    if command[0] == "-m":
-        command = command[1:]
-    # Each run has its own directory, which does not make it another experiment.
-    words = [word.replace(os.path.abspath(run), "RUN") for word in command[1:]]
-    script = {SCRIPT: os.path.basename(command[0])}
-    values = script | _by_column(words)
-    shown = script | _by_column(redact_words(words))
+    values = {SCRIPT: next(iter(by_script))}
+    shown = dict(values)
+    for script, words in by_script.items():
+        redacted = _by_column(redact_words(words))
+        for name, text in _by_column(words).items():
+            column = name if values.get(name, text) == text else f"{script}:{name}"
+            values[column] = text
+            if name in redacted:
+                shown[column] = redacted[name]
     for name, value in variables.items():
         if not name.startswith("HPC_DL_"):
             values[f"environment.{name}"] = str(value)
             shown[f"environment.{name}"] = redact(name, str(value))
     return Arguments(values, shown, array if index else "", index)
+
+
+def _without_run(words: Sequence[str], run: Path) -> list[str]:
+    """Replace the path of a run's own directory, which does not make it another experiment."""
+    pattern = re.escape(os.path.abspath(run))
+    if os.sep in (relative := os.path.relpath(run)):  # A bare name such as "3" may be any value.
+        pattern += rf"|(?<![^=])(\./)?{re.escape(relative)}"
+    return [re.sub(rf"({pattern})(?!\w)", "RUN", word) for word in words]
 
 
 def _submitted_command(submitted: record.Record, index: str) -> list[str]:

@@ -101,6 +101,23 @@ def test_groups_have_the_statistics_of_their_finished_runs(seed):
         assert float(row["f1_std"]) == pytest.approx(statistics.stdev(best[row["lr"]]))
 
 
+def test_an_evaluation_keeps_the_arguments_of_the_training():
+    for seed, lr in enumerate("112"):
+        run = make_run(f"runs/{seed}", ["--lr", lr, "--seed", str(seed), "--batch", "8"])
+        command = ["evaluate.py", "--seed", str(seed), "--batch", f"{lr}00"]
+        with open(run / "starts.jsonl", "a") as file:
+            print(json.dumps({"time": 0.0, "ranks": 1, "host": "h", "command": command}), file=file)
+    rows = table("runs", "--over", "seed")
+    assert cells(rows, "lr", "evaluate.py:batch", "count") == [("1", "100", "2"), ("2", "200", "1")]
+
+
+def test_paths_within_the_own_run_do_not_separate_groups():
+    for seed in "123":
+        own = ["--out", f"runs/{seed}/out", f"--log=./runs/{seed}"]
+        make_run(f"runs/{seed}", ["--seed", seed, *own, "--init", f"{Path.cwd()}/runs/10/best"])
+    assert cells(table("runs", "--over", "seed"), "count") == [("3",)]
+
+
 def test_equal_arguments_are_not_averaged():
     for name in "ab":
         make_run(f"runs/{name}", ["--seed", "1"])

@@ -163,6 +163,42 @@ def test_other_calls_and_other_datasets_are_mismatches():
             assert named in str(error)
 
 
+@pytest.mark.parametrize(("size", "samples"), [(1, 23), (3, 3), (3, 23), (3, 28)])
+def test_comparing_the_ranks_costs_at_most_one_step(size, samples):
+    calls = [0] * size
+
+    def rounded_differently(x):
+        calls[world.rank()] += 1
+        masked = np.where(x % 2, -np.inf, np.nan)
+        return x, x * (1 + 0.02 * world.rank()), x + world.rank(), masked, np.empty((len(x), 0))
+
+    source = indices(samples, 4)
+    for result in predict(size, rounded_differently, source, compare_ranks=True):
+        assert result[0].tolist() == list(range(samples))
+    assert set(calls) == {1 + -(-(source.batches - 1) // size)}
+
+
+def test_ranks_with_other_weights_are_refused():
+    def scale(x):
+        return {"label": x / 1, "score": x * (2.0 if world.rank() == 2 else 1.0)}
+
+    message = error_of(predict(3, scale, indices(40, 4), compare_ranks=True), MismatchError)
+    assert "batch 0, and its output['score'] differs by up to 3, with values of up to 6" in message
+
+
+def test_a_function_with_a_generator_of_its_own_is_no_mismatch():
+    flips = [itertools.cycle([1.0, 1.0, 1.0, -1.0]), itertools.repeat(-1.0)]
+    results = predict(
+        2, lambda x: x * next(flips[world.rank()]), indices(40, 4), compare_ranks=True
+    )
+    assert np.abs(results[1]).tolist() == list(range(40))
+
+
+def test_a_tuple_of_samples_is_named():
+    results = predict(1, lambda x: (x, tuple({"boxes": np.ones(3)} for _ in x)), indices(8, 4))
+    assert "the tuple output[1] has one entry for each sample" in error_of(results, DataError)
+
+
 def test_the_ranks_of_a_model_replica_get_the_same_batches():
     def main():
         mesh = world.mesh(pipeline=2, tensor=2)
@@ -170,9 +206,9 @@ def test_the_ranks_of_a_model_replica_get_the_same_batches():
         def stage(x, _):
             assert len({tuple(x) for x in world.allgather_object(x, process_set=mesh.tensor)}) == 1
             first = world.allgather_object(x, process_set=mesh.pipeline)[0]
-            return (first * 2 if mesh.pipeline_rank else None), x
+            return (first * 2.0 if mesh.pipeline_rank else None), x
 
-        return prediction.predict(stage, indices(11, 4))
+        return prediction.predict(stage, indices(11, 4), compare_ranks=True)
 
     for doubled, labels in on_threads(8, main):
         assert (doubled.tolist(), labels.tolist()) == (list(range(0, 22, 2)), list(range(11)))
