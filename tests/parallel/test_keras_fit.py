@@ -5,6 +5,7 @@ import itertools
 import logging
 import random
 import types
+import warnings
 
 import keras
 import numpy as np
@@ -178,6 +179,40 @@ def test_steps_are_those_of_one_process():
     # Whole batches: the steps are rounded up, so that an epoch loses no batch.
     found = hvd.fit(network(), x, y, 4, steps_per_epoch=size + 1, global_batch=False, **options)
     assert_same_training(found, expected)
+
+
+@pytest.mark.parametrize("package", ["keras", pytest.param("tf_keras", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("kind", ["arrays", "dataset"])
+def test_epochs_that_cover_a_part_of_the_data_are_those_of_keras(package, kind):
+    package = package_or_skip(package)
+
+    def train(fit):
+        x, y = samples(19)
+        data = (x, y, 4) if kind == "arrays" else (Batches.of(package)(x, y, 4),)
+        return fit(network(package), *data, steps_per_epoch=3, initial_epoch=1, epochs=5, **QUIET)
+
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "Your input ran out of data")
+        expected = train(package.Model.fit)
+    assert_same_training(train(hvd.fit), expected)
+
+
+def test_layers_that_are_created_in_the_first_step_get_the_weights_of_one_process():
+    class Lazy(keras.Model):
+        def build(self, shape):
+            self.dense = keras.layers.Dense(1)
+            self.dense.build(shape)
+
+        def call(self, x):
+            return self.dense(x)
+
+    def train(fit):
+        keras.utils.set_random_seed(0)
+        model = Lazy()
+        model.compile("sgd", "mse", jit_compile=False)
+        return fit(model, *samples(8), **QUIET)
+
+    assert_same_training(train(hvd.fit), train(keras.Model.fit))
 
 
 class Watched(np.ndarray):
@@ -542,6 +577,7 @@ def test_the_optimizers_of_a_custom_step_are_wrapped():
         ("keras", "arrays"),
         ("keras", "augmented"),
         ("keras", "split pipeline"),
+        pytest.param("keras", "nested shuffles", marks=pytest.mark.slow),
         pytest.param("keras", "generator", marks=pytest.mark.slow),
         pytest.param("tf_keras", "split pipeline", marks=pytest.mark.slow),
         # Its crash leaves Keras' workers running, so it shares no session of CI with other tests.
@@ -561,9 +597,12 @@ def test_a_resume_is_exact(package, kind, folder, caplog, request):
         options = {"x": x, "y": y, "batch_size": 4 * hvd.size(), "validation_split": 0.1}
         if kind == "windows":
             options["steps_per_epoch"] = 3
-        elif kind == "split pipeline":  # Each validation advances the shuffle of the training data.
+        elif kind in ("split pipeline", "nested shuffles"):
+            # Each validation advances the shuffle of the training data.
             data = request.getfixturevalue("tf").data.Dataset.from_tensor_slices((x, y))
             data = data.shuffle(len(x), seed=0)
+            if kind == "nested shuffles":
+                data = data.shuffle(8, seed=1)
             options = {
                 "x": data.skip(4).batch(4 * hvd.size()),
                 "validation_data": data.take(4).batch(2),
@@ -591,8 +630,8 @@ def test_a_resume_is_exact(package, kind, folder, caplog, request):
     for _ in range(2):  # The second start finds the result.
         np.testing.assert_equal(train("parts"), expected)
         assert (folder / "parts.csv").read_text() == (folder / "whole.csv").read_text()
-    warnings = [x for x in caplog.records if x.levelno >= logging.WARNING]
-    assert not [x.getMessage() for x in warnings if x.name.startswith("hpc_dl")]
+    records = [x for x in caplog.records if x.levelno >= logging.WARNING]
+    assert not [x.getMessage() for x in records if x.name.startswith("hpc_dl")]
 
 
 def test_an_unseeded_run_resumes_with_its_order(folder):

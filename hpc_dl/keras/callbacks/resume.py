@@ -174,6 +174,8 @@ class ResumableFit:
                     history = self._fit_or_roll_back(fit)
                     break
                 except RolledBack:
+                    if self._share is not None:  # Keras reads the length of the first epoch again.
+                        self._share.start_before(self._position.first_epoch)
                     continue
                 except BaseException:
                     _abandoned[self._key] = checkpoint

@@ -39,6 +39,7 @@ from hpc_dl.keras.fitting.shares import (
     VALIDATION,
     BatchShare,
     CommonBatchShare,
+    Continuation,
     Order,
     Rereader,
     RowShare,
@@ -77,8 +78,9 @@ class Settings:
     seed: tuple[int, ...] = (0,)
     options: Mapping[str, Any] = field(default_factory=dict)
     """Further arguments of ``fit``. In Keras 2, they select the workers."""
-    rounds_down: bool = False
-    """Whether ``steps`` that the ranks cannot divide are rounded down, as in a stored run."""
+    keeps_old_steps: bool = False
+    """Whether a stored run has begun with ``steps`` that are rounded down, and wrap around."""
+    initial_epoch: int = 0
 
 
 @dataclass
@@ -242,7 +244,7 @@ def _divide_samples(samples: Samples, settings: Settings) -> Share:
         per_step = batch_size
         steps = settings.steps
         manner = "which the ranks divide"
-    order = Order(len(samples), per_step, settings.shuffle, settings.seed, steps)
+    order = _order(len(samples), per_step, settings.shuffle, steps, settings, in_keras2="wrap")
     _inform(f"{order.steps} steps per epoch, each with a batch of {per_step} samples, {manner}")
     return RowShare(samples, order, rank(), size(), settings.global_batch)
 
@@ -262,13 +264,30 @@ def _divide_py_dataset(
         return Divided(CommonBatchShare(dataset, order, rank(), has_threads, class_weight))
     if count is None and settings.steps is None:
         raise OptionError("the training data is endless; pass steps_per_epoch")
-    order = Order(count or ENDLESS, 1, shuffle, settings.seed, settings.steps)
+    order = _order(count or ENDLESS, 1, shuffle, settings.steps, settings, in_keras2="restart")
     whole = BatchShare(dataset, order, 0, has_threads, fills=False)
     if size() == 1:
         return Divided(whole, class_weight=class_weight)
     _inform("rank 0 reads the data, and the ranks divide each batch")
     reader = _indexed_reader(whole, settings)
     return Divided(DealtRows(reader, settings.model, keras_of(settings.model), class_weight))
+
+
+def _order(
+    count: int,
+    per_step: int,
+    shuffle: bool,
+    steps: int | None,
+    settings: Settings,
+    in_keras2: Continuation,
+) -> Order:
+    """Return an order whose epochs are those of ``model.fit``, unless the batch has grown."""
+    if settings.keeps_old_steps or not settings.global_batch:
+        return Order(count, per_step, shuffle, settings.seed, steps)
+    continuation: Continuation = "cut" if keras_of(settings.model) is keras else in_keras2
+    return Order(
+        count, per_step, shuffle, settings.seed, steps, None, continuation, settings.initial_epoch
+    )
 
 
 def _reader(data: Any, settings: Settings) -> Reader:
@@ -299,7 +318,7 @@ def _divide_steps(settings: Settings, count: int | None) -> int | None:
         )
     if not steps or (count is not None and steps >= count):
         return None
-    return max(1, steps // size()) if settings.rounds_down else -(-steps // size())
+    return max(1, steps // size()) if settings.keeps_old_steps else -(-steps // size())
 
 
 def _validation_batches(samples: Samples, settings: Settings) -> Share:

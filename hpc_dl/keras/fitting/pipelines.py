@@ -16,14 +16,23 @@ Dataset = Any
 
 def shards_of(data: Dataset) -> list[tuple[int, int]]:
     """Return the arguments of each call of ``shard`` in a pipeline."""
-    shards = []
+    return [(int(x._num_shards), int(x._index)) for x in _stages(data, "_ShardDataset")]
+
+
+def has_nested_shuffles(data: Dataset) -> bool:
+    """Return whether a ``shuffle`` reads from another one, such as that of ``list_files``."""
+    return any(len(_stages(x, "_ShuffleDataset")) > 1 for x in _stages(data, "_ShuffleDataset"))
+
+
+def _stages(data: Dataset, class_name: str) -> list[Dataset]:
+    found = []
     pending = [data]
     while pending:
         stage = pending.pop()
         pending += stage._inputs()
-        if type(stage).__name__ == "_ShardDataset":
-            shards.append((int(stage._num_shards), int(stage._index)))
-    return shards
+        if type(stage).__name__ == class_name:
+            found.append(stage)
+    return found
 
 
 def fill_short_batches(data: Dataset) -> Dataset:

@@ -59,17 +59,36 @@ class PipelineReader(Reader):
 
     def __init__(self, data: Any):
         self._data = data
+        self._skips_next = False
         self.spec = data.element_spec
 
     def count(self) -> int | None:
         return count_batches(self._data)
 
     def read(self, epoch: int) -> Iterator[Nested]:
+        if self._skips_next:
+            self._skips_next = False
+            self._advance()
+            return self._read_lazily(epoch)
         return (keras.tree.map_structure(_on_host, batch) for batch in self._data)
 
     def skip(self, epoch: int, limit: int | None) -> None:
-        if NAME != "tensorflow":  # There, Keras creates the iterator even if it reads nothing.
-            iter(self._data)
+        if NAME == "tensorflow":  # There, Keras begins the pass even if it reads nothing.
+            self._skips_next = True
+        else:
+            self._advance()
+
+    def _read_lazily(self, epoch: int) -> Iterator[Nested]:
+        yield from self.read(epoch)
+
+    def _advance(self) -> None:
+        """Give each ``shuffle`` its next order."""
+        from hpc_dl.keras.fitting.pipelines import has_nested_shuffles
+
+        batches = iter(self._data)
+        # A shuffle opens its input only when it fills its buffer, which may take long.
+        if has_nested_shuffles(self._data):
+            next(batches, None)
 
 
 class IndexedReader(Reader):

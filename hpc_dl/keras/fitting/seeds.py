@@ -3,6 +3,7 @@
 Training on JAX needs none of this: there, each rank draws its rows of one global mask.
 """
 
+import random
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -46,7 +47,7 @@ def separate_global_generators(model: Any) -> Iterator[None]:
         yield
         return
     if not is_keras2(model):
-        keras.random.uniform(())  # Keras creates its global generator on first use.
+        _draw_from_keras()
     own = _framework_states()
     first = broadcast_object(own)
     shared = [
@@ -79,6 +80,18 @@ def separate_for_inference(model: Any) -> Iterator[None]:
     drawn = [generator.read() - state for generator, state in zip(layers, before, strict=True)]
     for generator, state, advance in zip(layers, before, broadcast_object(drawn), strict=True):
         generator.write(state + advance)
+
+
+def _draw_from_keras() -> None:
+    """Draw from Keras' global generator, which Keras creates on first use.
+
+    Its seed comes from Python's generator, as do those of initializers. That generator is left
+    unchanged, so that layers which are created later get the weights that they have in one process.
+    """
+    state = random.getstate()
+    random.seed(random.getrandbits(64))  # Or else the next layer would get the same seed.
+    keras.random.uniform(())
+    random.setstate(state)
 
 
 def _load(states: dict[str, Any], stream: int) -> None:
@@ -147,7 +160,7 @@ class SeparateSeeds(SeparateLayerSeeds):
         if self._lasts and fit_progress(self.model).state is not None:
             return
         if not is_keras2(self.model) and global_keras_generator() is None:
-            keras.random.uniform(())  # Keras creates its global generator on first use.
+            _draw_from_keras()
         states = _framework_states()
         seeded = {name: x for name, x in states.items() if fingerprint_of_state(x) not in _UNSEEDED}
         if not self._lasts:

@@ -12,7 +12,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from typing import Any
+from typing import Any, Literal
 
 import keras
 import numpy as np
@@ -26,6 +26,9 @@ from hpc_dl.keras.fitting.marks import mark_batch, mark_rows, rows_of_rank
 _ORDER, _BATCH, _EPOCH_BEGIN, _EPOCH_END, VALIDATION = range(5)
 #: The number of batches of an endless ``PyDataset``.
 ENDLESS = 2**62
+#: What an epoch does if the last one has left a pass over the data unfinished: continue into the
+#: next pass, continue to the end of this pass, or begin a new pass.
+Continuation = Literal["wrap", "cut", "restart"]
 
 #: Held while the global generators have a temporary seed. On TensorFlow, training and validation
 #: data are read by threads.
@@ -77,9 +80,10 @@ class Order:
         count: The number of rows or batches.
         per_step: The number of them in a full step.
         seed: The seed of the shuffle and of each batch's random numbers.
-        steps: The steps of an epoch. If they are fewer than a pass over the data takes, each epoch
-            continues where the last one has ended.
+        steps: The most steps of an epoch.
         used: The number of rows or batches of a pass, if that is less than ``count``.
+        continuation: What follows an epoch that has fewer steps than a pass over the data.
+        first_epoch: The epoch that begins the first pass.
     """
 
     def __init__(
@@ -90,12 +94,17 @@ class Order:
         seed: Sequence[int],
         steps: int | None = None,
         used: int | None = None,
+        continuation: Continuation = "wrap",
+        first_epoch: int = 0,
     ):
         self.seed = tuple(seed)
         self._count = count
         self._per_step = per_step
         self._shuffle = shuffle
-        self._arguments = per_step, shuffle, seed, steps, used
+        self._arguments = per_step, shuffle, seed, steps, used, continuation, first_epoch
+        self._is_fixed = bool(used)
+        self._continuation = continuation
+        self._first_epoch = first_epoch
         self._used = used or count
         self._steps_per_pass = -(-self._used // per_step)
         self.steps = min(steps or self._steps_per_pass, self._steps_per_pass)
@@ -104,12 +113,31 @@ class Order:
 
     def resized(self, count: int) -> "Order":
         """Return this order for another number of items, unless a pass uses a fixed number."""
-        *_, used = self._arguments
-        return self if used or count == self._count else Order(count, *self._arguments)
+        return self if self._is_fixed or count == self._count else Order(count, *self._arguments)
+
+    def steps_in(self, epoch: int) -> int:
+        """Return the number of steps in an epoch."""
+        if self._continuation != "cut":
+            return self.steps
+        return min(self.steps, self._steps_per_pass - self._start(epoch) % self._steps_per_pass)
+
+    def _start(self, epoch: int) -> int:
+        """Return the position of an epoch's first step in the sequence of all passes."""
+        elapsed = max(epoch - self._first_epoch, 0)
+        if self._continuation == "wrap":
+            passes = 0
+            epochs = elapsed
+        elif self._continuation == "cut":
+            passes, epochs = divmod(elapsed, -(-self._steps_per_pass // self.steps))
+        else:
+            passes = elapsed
+            epochs = 0
+        # The number of a pass seeds its shuffle, so a later `initial_epoch` gets other orders.
+        return (self._first_epoch + passes) * self._steps_per_pass + epochs * self.steps
 
     def items(self, epoch: int, step: int) -> Array:
         """Return the indices of one step."""
-        number, step = divmod(max(epoch, 0) * self.steps + step, self._steps_per_pass)
+        number, step = divmod(self._start(epoch) + step, self._steps_per_pass)
         start = step * self._per_step
         stop = min(start + self._per_step, self._used)
         if not self._shuffle:
@@ -175,7 +203,7 @@ class RowShare(Share):
         self._size = size
 
     def __len__(self) -> int:
-        return self._order.steps
+        return self._order.steps_in(self.epoch)
 
     def __getitem__(self, step: int) -> Nested:
         rows = self._order.items(self.epoch, step)
@@ -208,7 +236,7 @@ class BatchShare(Share):
 
     def __len__(self) -> int:
         self._order = self._order.resized(count_batches(self.dataset) or ENDLESS)
-        return self._order.steps
+        return self._order.steps_in(self.epoch)
 
     def __getitem__(self, step: int) -> Nested:
         indices = self._order.items(self.epoch, step)
