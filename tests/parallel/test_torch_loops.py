@@ -453,3 +453,15 @@ def test_quantizing_earlier_passes_again_is_refused(spec):
         accumulation(Run(False, **compressed(spec)))
     accumulation(Run(False, backward_passes_per_step=3, **compressed(spec)))
     accumulation(Run(False, **compressed(f"{spec}:unchecked=true")))
+
+
+def test_the_remedy_for_a_quantized_gan_works():
+    def train(clear):
+        run = Run(False, clear, backward_passes_per_step=2, **compressed("fp8"))
+        for _ in range(2):
+            gan(run)
+
+    # The generator's pass through the discriminator counts towards the discriminator's next step.
+    with pytest.raises(UnsupportedError, match=r"is 2,.*optimizer\.zero_grad\(\)"):
+        train("model")
+    train("optimizer")

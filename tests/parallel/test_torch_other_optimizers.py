@@ -145,6 +145,8 @@ def test_an_unwrapped_second_optimizer_is_named(keeps_first, is_wrapped, has_clo
     first = run.optimizer(Adam)
     run.train(first, 1)
     if not keeps_first:
+        # The synchronizer is in a reference cycle, so in a script it outlives its optimizer.
+        _uncollected = first._synchronizer
         del first
         gc.collect()
     make = partial(LBFGS, max_iter=2) if has_closure else Forwarding

@@ -114,6 +114,21 @@ def test_a_batch_and_a_metric_that_opts_out_stay_local() -> None:
     assert on_ranks(evaluate) == [[rank] * 3 for rank in range(3)]
 
 
+def test_a_horovod_script_combines_its_metrics_itself(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HPC_DL_AS_HOROVOD", "1")
+
+    def evaluate(rank: int) -> float:
+        metric = tm.SumMetric()
+        metric.update(1 + rank)
+        total = hvd.allreduce(metric.compute(), op=hvd.Sum)
+        if rank == 0:
+            metric.update(1)
+            assert metric.compute() == 2
+        return float(total)
+
+    assert on_ranks(evaluate) == [6] * 3
+
+
 def test_a_metric_keeps_its_own_gather() -> None:
     def evaluate(rank: int) -> float:
         metric = tm.SumMetric(dist_sync_fn=lambda x, group: hvd.allgather_object(x)[1:])
