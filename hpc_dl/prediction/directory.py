@@ -59,7 +59,7 @@ class _Found(NamedTuple):
     """The state in which rank 0 has found the directory."""
 
     manifest: dict[str, Any]
-    """That of the earlier starts, or an empty one if they have stored no batch."""
+    """The manifest of the earlier starts, or an empty one if they have stored no batch."""
     names: list[str]
     """The journals and Parquet files, in the order of their batches."""
     is_complete: bool

@@ -136,7 +136,7 @@ class JournalWriter:
         self._schema: pa.Schema | None = None
         self._offset = 0
         self.pieces: list[Piece] = []
-        """What has been written and synced."""
+        """The pieces that have been written and synced."""
         self.seconds = 0.0
         """The longest time that a record has taken."""
 

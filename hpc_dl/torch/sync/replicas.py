@@ -211,9 +211,9 @@ class Replicas:
         self, named: NamedParameters, owners: Mapping[int, tuple[torch.Tensor, ProcessSet | None]]
     ) -> dict[str, _NormBase]:
         # A GAN runs both of its models between the steps of either optimizer, so each shares both.
-        alike = [p for p, equal_on in owners.values() if equal_on is self._process_set]
+        on_same_ranks = [p for p, equal_on in owners.values() if equal_on is self._process_set]
         layers = {}
-        for key, layer in normalization_layers(named, alike).items():
+        for key, layer in normalization_layers(named, on_same_ranks).items():
             _, equal_on = owners.get(id(layer.weight), (None, self._process_set))
             is_synchronized = getattr(layer, "process_set", None) is self._process_set
             if equal_on is self._process_set and not is_synchronized:
