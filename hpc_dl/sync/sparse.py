@@ -1,8 +1,11 @@
 """Reduce sparse gradients by all-gathering the rows that each rank has touched."""
 
+from collections.abc import Sequence
+
 import numpy as np
 
 from hpc_dl.comm import Communicator, Op
+from hpc_dl.comm.protocol import Array
 from hpc_dl.compress.rows import RowFormat, SparseRows, sum_rows
 from hpc_dl.errors import UnsupportedError
 from hpc_dl.sync.traffic import Traffic
@@ -18,7 +21,8 @@ def reduce_rows(
     """Sum or average sparse rows across ranks, which may pass different rows. Collective.
 
     Args:
-        keeps_repeats: Concatenate the rows, instead of summing those with the same index.
+        keeps_repeats: Concatenate the rows, instead of summing those with the same index,
+            unless they come from a lookup that the whole batch shares.
 
     Returns:
         The combined rows, bit-identical on all ranks, and this rank's traffic.
@@ -26,7 +30,7 @@ def reduce_rows(
     payload = form.encode(rows)
     parts = [form.decode(part) for part in comm.allgather(payload)]
     numbers, values = zip(*parts, strict=True)
-    combine = SparseRows if keeps_repeats else sum_rows
+    combine = SparseRows if keeps_repeats and not _is_shared_lookup(numbers) else sum_rows
     total = combine(np.concatenate(numbers), np.concatenate(values))
     combined = total.values / comm.size if op is Op.AVERAGE else total.values
     others = comm.size - 1
@@ -34,6 +38,15 @@ def reduce_rows(
         0, others * len(payload), 0.0, others * len(rows.numbers) * form.plain_row_bytes
     )
     return SparseRows(total.numbers, combined.astype(form.dtype, copy=False)), traffic
+
+
+def _is_shared_lookup(numbers: Sequence[Array]) -> bool:
+    """Return whether all ranks have looked up the same rows, each once.
+
+    A position embedding does that for all samples together, so one process has each row once too.
+    """
+    first = numbers[0]
+    return all(np.array_equal(x, first) for x in numbers) and len(np.unique(first)) == len(first)
 
 
 def check_sparse_op(op: Op, name: str) -> None:

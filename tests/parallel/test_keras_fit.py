@@ -215,6 +215,27 @@ def test_layers_that_are_created_in_the_first_step_get_the_weights_of_one_proces
     assert_same_training(train(hvd.fit), train(keras.Model.fit))
 
 
+@pytest.mark.skipif(BACKEND != "tensorflow", reason="only TensorFlow has sparse gradients")
+def test_adam_updates_a_position_embedding_as_in_one_process():
+    class Embeddings(keras.Model):
+        def __init__(self):
+            super().__init__()
+            self.tokens = keras.layers.Embedding(3, 1)
+            self.positions = keras.layers.Embedding(4, 1)
+
+        def call(self, x):
+            return self.tokens(x) + self.positions(keras.ops.arange(4))
+
+    def train(fit):
+        keras.utils.set_random_seed(0)
+        x = np.random.randint(0, 3, (13, 4))
+        model = Embeddings()
+        model.compile("adam", "mse", jit_compile=False)
+        return fit(model, x, x[..., None] + 1.0, 6, **QUIET)
+
+    assert_same_training(train(hvd.fit), train(keras.Model.fit))
+
+
 class Watched(np.ndarray):
     """An array that notes which rows are read."""
 
@@ -632,6 +653,23 @@ def test_a_resume_is_exact(package, kind, folder, caplog, request):
         assert (folder / "parts.csv").read_text() == (folder / "whole.csv").read_text()
     records = [x for x in caplog.records if x.levelno >= logging.WARNING]
     assert not [x.getMessage() for x in records if x.name.startswith("hpc_dl")]
+
+
+@pytest.mark.slow
+def test_a_rollback_from_a_short_epoch_keeps_the_length_of_the_others(folder):
+    def diverge_once(batch, logs):
+        if int(model.optimizer.iterations.numpy()) == 4 and len(lengths) == 1:
+            model.set_weights([x * np.nan for x in model.get_weights()])
+
+    model = network()
+    lengths = []
+    watch = keras.callbacks.LambdaCallback(
+        on_train_begin=lambda logs: lengths.append(watch.params["steps"]),
+        on_train_batch_begin=diverge_once,
+    )
+    saves = hvd.callbacks.CheckpointCallback(folder, every_steps=1, on_divergence="rollback")
+    hvd.fit(model, *samples(20), 4, 2, steps_per_epoch=3, callbacks=[watch, saves], **QUIET)
+    assert lengths == [3, 3]
 
 
 def test_an_unseeded_run_resumes_with_its_order(folder):
