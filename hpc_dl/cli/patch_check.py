@@ -15,7 +15,7 @@ MODULES = (
     *("launch.rank.attachment", "launch.rank.lightning_guard", "torch.lightning.patches"),
     *("tensorflow.patches", "keras.patches", "keras.callbacks.patches", "keras.jax.patches"),
     *("checkpoint.rehearsal.patches", "checkpoint.script_checks.patches"),
-    "checkpoint.parts.patches",
+    *("checkpoint.parts.patches", "keras.fitting.patches"),
 )
 #: For each adapter, the libraries of which it needs one.
 _FRAMEWORKS = {
