@@ -1,5 +1,8 @@
 # The benchmarks, each a target of the top-level Makefile. `make bench` lists the text after ##.
 
+bench-calls: horovod  ## each public call and command against its best peer, the worst ratios first
+	$(PYTHON) benchmarks/calls.py
+
 bench-allreduce: horovod  ## all-reduce within a node, against Horovod, mpi4py and gloo
 	$(PYTHON) benchmarks/allreduce.py
 
@@ -9,7 +12,7 @@ bench-between-nodes: .venv/stamp-all  ## all-reduce between hosts on shaped link
 bench-adapter: horovod  ## step time of hpc_dl.torch, horovod.torch and DDP
 	$(PYTHON) benchmarks/adapter.py
 
-bench-calls: .venv/stamp-all mock-gpus  ## cost of a small hvd.allreduce_ and of checkpoint.step(), against release 0.3.0
+bench-call-overhead: .venv/stamp-all mock-gpus  ## cost of a small hvd.allreduce_ and of checkpoint.step(), against release 0.3.0
 	$(PYTHON) benchmarks/call_overhead.py allreduce
 	MOCK_GPU_COMPUTE=0 $(ON_MOCK_GPUS) benchmarks/call_overhead.py checkpoint
 
