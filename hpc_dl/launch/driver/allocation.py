@@ -20,6 +20,7 @@ from hpc_dl.launch.driver.devices import count_gpus
 from hpc_dl.launch.driver.hostfile import fill_hosts
 from hpc_dl.launch.driver.hosts import Dialect, equal_slots, ssh_command
 from hpc_dl.launch.driver.mpirun import MPIRUN_VARIABLE, PALS_VERSION
+from hpc_dl.launch.slurm.scontrol import try_call
 
 #: The launchers other than the mpirun of Open MPI and MPICH.
 DIALECTS = {
@@ -326,7 +327,7 @@ def _with_mpiexec(found: Allocation, given: str | None, environ: Mapping[str, st
 def _slurm_gpus(environ: Mapping[str, str]) -> int | None:
     """Return the GPUs per node. After ``salloc --gres``, no variable has that number."""
     job = environ.get("SLURM_JOB_ID", "")
-    details = program_output(["scontrol", "--details", "show", "job", job]) if job else ""
+    details = (job and try_call("scontrol", "--details", "show", "job", job)) or ""
     counts = {
         sum(map(int, re.findall(r"\bgpu(?::[^:,(]+)?:(\d+)(?=[,(]|$)", gres)))
         for gres in re.findall(r"^\s+Nodes=.* GRES=(.*)$", details, re.MULTILINE)

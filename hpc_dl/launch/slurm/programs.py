@@ -3,11 +3,10 @@
 import os
 import re
 import shlex
-import shutil
 import subprocess
 from collections.abc import Mapping, Sequence
 
-from hpc_dl.core.programs import run_program
+from hpc_dl.core.slurm_commands import run_slurm
 from hpc_dl.errors import HpcDlError, LaunchError, MissingComponentError, NoAnswerError, OptionError
 from hpc_dl.launch.slurm.settings import Settings
 
@@ -124,9 +123,7 @@ def call(
     hint = f" (raise {TIMEOUT_VARIABLE} to wait longer)" if timeout is None else ""
     timeout = default_timeout() if timeout is None else timeout
     try:
-        # The PATH of a resumed job may predate an upgrade of Slurm.
-        path = program if environment is None else shutil.which(program) or program
-        done = run_program([path, *arguments], timeout, environment)
+        done = run_slurm([program, *arguments], timeout, environment)
     except FileNotFoundError:
         raise MissingComponentError(
             f"{program} was not found; run this on a login node of a Slurm cluster. Without "

@@ -4,8 +4,11 @@ import os
 import re
 import sys
 from collections.abc import Mapping, Sequence
+from pathlib import Path
+from urllib.parse import quote
 
 from hpc_dl.core.framework_variables import HASH_SEED
+from hpc_dl.core.launcher_env import RUN_DIR_OPTION
 from hpc_dl.launch.driver.allocation import require_allocation
 
 WORKER = "hpc_dl.launch.worker"
@@ -21,6 +24,23 @@ _LAUNCHERS = (
     "torch.distributed.launch",
     "torch.distributed.run",
 )
+#: Starts Python again with these arguments, but without the worker if it lacks hpc_dl. A container
+#: may share no file with the host and have any Python 3, so this is passed to ``python -c``.
+_CHOOSE_WORKER = f"""\
+import importlib.util, os, sys
+words = sys.argv[1:]
+spec = importlib.util.find_spec('hpc_dl')
+if spec is None or spec.origin in (None, 'namespace'):
+    worker = words.index('{WORKER}')
+    del words[worker - 1 : worker + 1]
+    if os.environ.get('SLURM_PROCID', '0') == '0':
+        sys.stderr.write(
+            'hpc-dl: ' + sys.executable + ' has no hpc_dl, so the script runs without a request '
+            'to save or a check for hangs; install hpc_dl in its container or environment\\n'
+        )
+        sys.stderr.flush()
+os.execv(sys.executable, [sys.executable] + words)
+"""
 
 
 def is_python(word: str) -> bool:
@@ -59,6 +79,31 @@ def with_worker(command: Sequence[str]) -> list[str] | None:
             case [first, *_] if first == "-m" or first.endswith(".py"):
                 return [*command[:end], "-m", WORKER, *command[end:]]
     return None
+
+
+def for_containers(command: Sequence[str], given: Sequence[str], run: Path) -> list[str]:
+    """Adapt a command to a Python that may lack hpc_dl, the job's variables or the run directory.
+
+    Args:
+        command: The result of `with_worker`. Any other command is returned unchanged.
+        given: The command as the user has written it.
+        run: The run directory, which the worker checks before it starts the script.
+    """
+    for start, word in enumerate(command, 1):
+        end = _skip_options(command, start)
+        if is_python(word) and list(command[end : end + 2]) == ["-m", WORKER]:
+            break
+    else:
+        return list(command)
+    # A Python without hpc_dl, or with an earlier release, ignores this option.
+    rest = [f"-X{RUN_DIR_OPTION}={quote(os.fsencode(run))}", *command[end:]]
+    if WORKER in given or not any(map(is_python, given)):
+        return [*command[:end], *rest]
+    # Wrappers that end in `exec $*`, as those for binding GPUs often do, split words at spaces,
+    # and `apptainer run` evaluates them in double quotes.
+    escaped = re.sub(r"[\s'\\]", lambda found: rf"\x{ord(found[0]):02x}", _CHOOSE_WORKER)
+    code = f"exec('{escaped}')"
+    return [*command[:end], "-c", code, *command[start:end], *rest]
 
 
 def _skip_options(command: Sequence[str], position: int) -> int:

@@ -106,7 +106,6 @@ def test_a_variable_sets_the_timeout_of_slurm_commands(monkeypatch: pytest.Monke
         raise subprocess.TimeoutExpired(command, 0)
 
     timeouts: list[float] = []
-    monkeypatch.setattr(programs, "run_program", run)
     monkeypatch.setattr(subprocess, "run", run)
     for value in ("", "300"):
         monkeypatch.setenv("HPC_DL_SLURM_TIMEOUT", value)

@@ -2,6 +2,7 @@
 
 import shlex
 import signal
+from contextlib import nullcontext
 from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
@@ -17,7 +18,13 @@ from hpc_dl.health.start import respect_timeout
 from hpc_dl.launch.restarts.ending import FAILED, HANG, SIGNAL, STOPPED, Ending
 from hpc_dl.launch.restarts.policy import END, RESTART, Restarts, decide
 from hpc_dl.launch.slurm import record, supervised_run
-from hpc_dl.launch.slurm.batch_job import BatchJob, check_job, find_last_line, find_warning
+from hpc_dl.launch.slurm.batch_job import (
+    BatchJob,
+    check_job,
+    find_last_line,
+    find_warning,
+    submits_on_signal,
+)
 from hpc_dl.launch.slurm.user_command import WORKER, set_defaults, with_worker
 
 ROOT = Path(__file__).parents[3]
@@ -112,6 +119,28 @@ def test_without_exec_no_signal_is_advised(script, may_requeue):
 def test_a_signal_that_the_shell_traps_is_left_alone():
     job = replace(job_with("#SBATCH --signal=B:USR1@300"), receives_signals=False)
     assert "remove it" not in "".join(check_job(replace(job, shell_survives={signal.SIGUSR1})))
+
+
+@pytest.mark.parametrize(
+    ("script", "submits"),
+    [
+        ('trap "sbatch $0" USR1', True),
+        ("trap 'echo again; /usr/bin/sbatch job.sh' SIGUSR1 EXIT  # it's late", True),
+        ("again() {\n  echo ${SLURM_JOB_ID}\n  sbatch $0\n}\ntrap again SIGUSR1", True),
+        ("b() { sbatch $0; }\nfunction a\n{\n  [ -e done ] || b\n}\ntrap 'a' 10", True),
+        ("trap 'cp -r $TMPDIR/out .' USR1\nsbatch evaluate.sh", False),
+        ("a() { echo run sbatch again; a; }\nb() { sbatch x; }\ntrap a USR1", False),
+        ("a() {\n  # sbatch $0\n  cp train.sbatch old\n}\ntrap a TERM", False),
+        ("trap 'sbatch evaluate.sh' EXIT\ntrap '' USR1", False),
+    ],
+)
+def test_a_trap_that_calls_sbatch_needs_a_fixed_run_directory(script, submits):
+    assert submits_on_signal(script) == submits
+    job = replace(job_with(""), receives_signals=False, submits_on_signal=submits)
+    check_job(job, has_run_directory=True)
+    check_job(replace(job, receives_signals=True))
+    with pytest.raises(OptionError, match="--run-dir") if submits else nullcontext():
+        check_job(job)
 
 
 @pytest.mark.parametrize(
