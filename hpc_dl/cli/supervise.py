@@ -42,6 +42,14 @@ from hpc_dl.launch.slurm.supervised_run import supervise
     metavar="N",
     help="The maximum number of requeues and restarts.",
 )
+@click.option(
+    "--spare-nodes",
+    type=click.IntRange(min=0),
+    default=0,
+    metavar="N",
+    help="Hold back N of the job's nodes, and restart on one of them instead of requeuing when a "
+    "node fails. Needs srun, and `#SBATCH --no-kill`.",
+)
 @as_horovod_option
 def command(
     words: tuple[str, ...],
@@ -49,6 +57,7 @@ def command(
     run_dir: Path | None,
     hang_timeout: float,
     restarts: int,
+    spare_nodes: int,
     as_horovod: bool,
     step_timeout: float = 0.0,
 ) -> None:
@@ -72,6 +81,7 @@ def command(
       hpc-dl supervise --hang-timeout 600 mpirun python train.py
       hpc-dl supervise srun torchrun --nnodes 2 ... train.py
       hpc-dl supervise srun apptainer exec --nv train.sif python3 train.py
+      hpc-dl supervise --spare-nodes 1 srun python train.py
       hpc-dl supervise train.py
     """
     if words[0].partition("=")[0].isidentifier() and "=" in words[0]:
@@ -88,6 +98,6 @@ def command(
     # A warning that arrives from now on waits for the supervisor, which replaces this process.
     blocked = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
     try:
-        supervise(words, run_dir, restarts, environ)
+        supervise(words, run_dir, restarts, environ, spare_nodes)
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, blocked)

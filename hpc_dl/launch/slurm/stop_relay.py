@@ -129,6 +129,7 @@ def _relay_on_all_nodes(by_clock: bool) -> bool | None:
     command = [
         *("srun", "--overlap", "--mpi=none", "--quiet"),
         *(f"--nodes={nodes}", f"--ntasks={nodes}", "--ntasks-per-node=1"),
+        f"--nodelist={os.environ.get('SLURM_JOB_NODELIST', '')}",  # without the job's spares
         *(sys.executable, "-P", "-m", "hpc_dl.launch.slurm.stop_relay"),
     ]
     if by_clock:
