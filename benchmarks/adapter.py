@@ -84,6 +84,13 @@ def model_of(name: str) -> torch.nn.Module:
     return digits_cnn() if name == "digits" else resnet50(classes=SIZES[name].classes)
 
 
+def fastest_ddp(model: torch.nn.Module) -> torch.nn.Module:
+    """Wrap a model in DDP with its fastest options. The other peers broadcast no buffers either."""
+    return torch.nn.parallel.DistributedDataParallel(
+        model, gradient_as_bucket_view=True, batched_grad_copy=True, forward_sync_buffers=False
+    )
+
+
 @contextmanager
 def distributed(
     peer: str, model: torch.nn.Module, store: str
@@ -107,11 +114,7 @@ def distributed(
         torch.distributed.init_process_group(
             "gloo", init_method=f"file://{store}", rank=world.rank, world_size=world.size
         )
-        # The other peers do not broadcast buffers either.
-        ddp = torch.nn.parallel.DistributedDataParallel(
-            model, gradient_as_bucket_view=True, batched_grad_copy=True, forward_sync_buffers=False
-        )
-        yield ddp, optimizer
+        yield fastest_ddp(model), optimizer
         torch.distributed.destroy_process_group()
     else:
         yield model, optimizer

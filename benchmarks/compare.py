@@ -51,6 +51,17 @@ def write_run(run: Path, number: int, records: int) -> None:
             print(json.dumps(values | {"steps_per_second": random.random()}), file=file)
 
 
+def copy_runs(folder: Path, count: int) -> list[Path]:
+    """Launch one run, and return its copies in ``folder / "runs"``."""
+    (folder / "train.py").write_text(SCRIPT)
+    launch = [*HPC_DL, "launch", "-n", "2", "--run-dir", "first", "train.py"]
+    subprocess.run(launch, cwd=folder, check=True, stdout=subprocess.DEVNULL, timeout=120)
+    runs = [folder / "runs" / f"train-{number}" for number in range(count)]
+    for run in runs:
+        shutil.copytree(folder / "first", run)
+    return runs
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--runs", type=int, default=1000)
@@ -58,12 +69,7 @@ def main() -> None:
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
-        (folder / "train.py").write_text(SCRIPT)
-        launch = [*HPC_DL, "launch", "-n", "2", "--run-dir", "first", "train.py"]
-        subprocess.run(launch, cwd=folder, check=True, stdout=subprocess.DEVNULL, timeout=120)
-        runs = [folder / "runs" / f"train-{number}" for number in range(options.runs)]
-        for run in runs:
-            shutil.copytree(folder / "first", run)
+        runs = copy_runs(folder, options.runs)
         for records in options.records:
             for number, run in enumerate(runs):
                 write_run(run, number, records)

@@ -68,10 +68,9 @@ def start_accelerate():
     return Accelerator(cpu=True)
 
 
-def throughput(accelerator, samples: int, widths: tuple, rounds: int, out: Path) -> Results:
-    """Time each method on one of the `MODELS`."""
+def methods_for(accelerator, samples: int, widths: tuple, out: Path) -> dict[str, Callable]:
+    """Return the ways to predict with one of the `MODELS`."""
     hidden, outputs = widths
-    samples //= max(1, hidden // 2048)
     torch.manual_seed(0)
     layers = torch.nn.Linear(256, hidden), torch.nn.ReLU(), torch.nn.Linear(hidden, outputs)
     model = torch.nn.Sequential(*layers).eval()
@@ -87,12 +86,19 @@ def throughput(accelerator, samples: int, widths: tuple, rounds: int, out: Path)
         with torch.no_grad():
             return [torch.cat(column) for column in zip(*batches, strict=True)]
 
-    methods = {
+    return {
         "plain loop": lambda: joined(map(function, DataLoader(own, BATCH_SIZE))),
         "hvd.predict": lambda: hvd.predict(function, dataset, BATCH_SIZE),
         "hvd.predict(to=)": lambda: store(function, dataset, out),
         "Accelerate": lambda: joined(accelerator.gather_for_metrics(function(x)) for x in prepared),
     }
+
+
+def throughput(accelerator, samples: int, widths: tuple, rounds: int, out: Path) -> Results:
+    """Time each method on one of the `MODELS`."""
+    hidden, outputs = widths
+    samples //= max(1, hidden // 2048)
+    methods = methods_for(accelerator, samples, widths, out)
     times = {name: [] for name in methods}
     for _ in range(1 + rounds):
         for name, method in methods.items():

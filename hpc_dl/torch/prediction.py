@@ -21,6 +21,7 @@ from hpc_dl.prediction.batches import batch_seed
 from hpc_dl.prediction.outputs import Copier, FromTensor
 from hpc_dl.torch.basics import device
 from hpc_dl.torch.loading.draws import plain
+from hpc_dl.torch.loading.in_memory import has_default_collation, read_rows
 from hpc_dl.torch.loading.seeds import RandomStates, derive_seed
 from hpc_dl.torch.loading.workers import torch_loader
 
@@ -204,15 +205,19 @@ class _NumberedBatches(data.Dataset[tuple[Any, int | None]]):
         self._samples = len(cast("Sized", settings.dataset))
         self._collate = settings.collate_fn
         self._batch_size = settings.batch_size
+        self._may_index = has_default_collation(settings)
         self._seed = seed
 
     def __getitem__(self, number: int) -> tuple[Any, int | None]:
-        _seed_host(batch_seed(self._seed, number, "read"))
         dataset = self.dataset
         if self._batch_size is None:
+            _seed_host(batch_seed(self._seed, number, "read"))
             return self._collate(dataset[number]), None
         begin = number * self._batch_size
         indices = range(begin, min(begin + self._batch_size, self._samples))
+        if self._may_index and (batch := read_rows(dataset, indices)) is not None:
+            return batch, len(indices)
+        _seed_host(batch_seed(self._seed, number, "read"))
         if getattr(dataset, "__getitems__", None):
             return self._collate(dataset.__getitems__(list(indices))), len(indices)
         return self._collate([dataset[index] for index in indices]), len(indices)
