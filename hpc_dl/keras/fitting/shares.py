@@ -312,7 +312,7 @@ class ValidationShare(Share):
         seed: The seed of the batches' random numbers, or None to leave the generators alone.
     """
 
-    def __init__(self, batches: Any, indices: range, seed: int | None):
+    def __init__(self, batches: Any, indices: Sequence[int], seed: int | None):
         self.dataset = batches
         self._indices = indices
         self._seed = seed

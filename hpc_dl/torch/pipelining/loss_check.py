@@ -239,7 +239,7 @@ class LossCheck:
         error = _norm(a - b for a, b in zip(gradients, expected_gradients, strict=True))
         is_close = error <= tolerance * _norm(expected_gradients) or math.isnan(error)
         if not (is_close and math.isclose(averaged, expected, rel_tol=tolerance, abs_tol=1e-5)):
-            found = (
+            finding = (
                 f"the loss or its gradient depends on the split into micro-batches: {count} of "
                 f"them average to {averaged:.6g}, and their concatenation has the loss "
                 f"{expected:.6g}"
@@ -249,10 +249,10 @@ class LossCheck:
             is_sum = _norm(count * a - b for a, b in pairs) <= tolerance * _norm(expected_gradients)
             is_sum &= math.isclose(count * averaged, expected, rel_tol=tolerance, abs_tol=1e-5)
             if self._is_starting and not is_sum:
-                raise _DifferentLossError(f"{found}. {_REMEDY}")
+                raise _DifferentLossError(f"{finding}. {_REMEDY}")
             self._warn(
                 "differs",
-                f"{found}; {_AVERAGED}. {_REMEDY}. If you already divide a sum by the average "
+                f"{finding}; {_AVERAGED}. {_REMEDY}. If you already divide a sum by the average "
                 "count of the micro-batches, the result is exact and this warning is harmless",
             )
         elif trace:
