@@ -427,7 +427,8 @@ def command(
     environment[LAUNCHED] = f"{time.time():.3f} {len(host_list) or 1}"
     request = Request(
         script=script,
-        arguments=arguments,
+        # As in `submit` and `rehearse`, the script's arguments may follow a separator.
+        arguments=arguments[1:] if arguments[:1] == ("--",) else arguments,
         ranks=size,
         hosts=host_list,
         module=module,

@@ -14,6 +14,7 @@ _SIZES = re.compile(r"Tried to allocate (\S+ \w+)\. GPU \d+ has a total capacity
 _SHARED = re.compile(r"Duplicate GPU detected|Multiple Ranks are using the same GPU")
 _BUSY = "is/are busy or unavailable"
 _MISSING = re.compile(r"invalid device ordinal|device_id \S+ is out of range")
+_NCCL_MISSING = re.compile(r"Cuda failure[^\n]*invalid device ordinal")
 _OLD_DRIVER = re.compile(r"NVIDIA driver on your system is too old|driver version is insufficient")
 
 
@@ -54,6 +55,13 @@ def explain_gpu_error(message: str) -> str:
         return late
     gpus = _visible_gpus()
     local_size = find_place().local_size
+    # NCCL's own error is about a peer's GPU, whose number the script has not chosen.
+    if _NCCL_MISSING.search(message) and "SLURM_STEP_ID" in os.environ and gpus <= 1:
+        return (
+            "NCCL cannot open the GPU of another rank, because Slurm binds each task to its own, "
+            "as with --gpus-per-task; pass --gres-flags=allow-task-sharing to srun (Slurm 24.05 "
+            "or newer), or pass --gpu-bind=none and select the GPU by local rank"
+        )
     if _MISSING.search(message):
         problem = f"the script asked for a GPU that this rank does not have: it sees {gpus}"
         if local_size:

@@ -204,8 +204,14 @@ def _quote(program: str, output: str) -> str:
     return f"{program}: {' '.join(output.split())[:200] or 'no output'}"
 
 
-def _select(gpus: list[Gpu], visible: str | None) -> list[Gpu]:
-    """Return the GPUs that a variable such as ``CUDA_VISIBLE_DEVICES`` names by index or UUID."""
+def _select(
+    gpus: list[Gpu], visible: str | None, by_uuid: dict[str, Gpu] | None = None
+) -> list[Gpu]:
+    """Return the GPUs that a variable such as ``CUDA_VISIBLE_DEVICES`` names by index or UUID.
+
+    ``by_uuid`` is for GPUs whose ``uuid`` is not the one that their runtime accepts.
+    """
+    by_uuid = by_uuid or {gpu.uuid: gpu for gpu in gpus}
     if visible is None:
         return gpus
     selected = []
@@ -213,7 +219,7 @@ def _select(gpus: list[Gpu], visible: str | None) -> list[Gpu]:
         if entry.isdecimal():
             selected += gpus[int(entry) : int(entry) + 1]
         else:
-            selected += [gpu for gpu in gpus if gpu.uuid.startswith(entry)]
+            selected += [gpu for uuid, gpu in by_uuid.items() if uuid.startswith(entry)]
     return selected
 
 
@@ -248,6 +254,7 @@ def _slices(program: str, gpus: list[Gpu], timeout: float) -> list[Gpu]:
 def _find_amd_gpus(kernel: Path, warn: Warn) -> Found | None:
     """Return the AMD GPUs that this process may use, with the errors of their memory controller."""
     gpus = []
+    by_uuid = {}
     for path in sorted(kernel.glob("*/gpu_id"), key=lambda path: int(path.parent.name)):
         number = _read(path)  # It is unreadable if the GPU belongs to another job.
         if number in ("", "0"):
@@ -263,10 +270,12 @@ def _find_amd_gpus(kernel: Path, warn: Warn) -> Found | None:
             if re.search(r": F$", _read(ras / "gpu_vram_bad_pages"), re.MULTILINE):
                 fault = "has a bad memory page that cannot be retired"
         gpus.append(Gpu(number, "AMD GPU", errors, fault))
+        if unique := re.search(r"^unique_id (\d+)", properties, re.MULTILINE):
+            by_uuid[f"GPU-{int(unique[1]):016x}"] = gpus[-1]
     # HIP chooses among the GPUs that the ROCr runtime shows it.
-    used = _select(gpus, os.environ.get("ROCR_VISIBLE_DEVICES"))
+    used = _select(gpus, os.environ.get("ROCR_VISIBLE_DEVICES"), by_uuid)
     visible = os.environ.get("HIP_VISIBLE_DEVICES", os.environ.get("CUDA_VISIBLE_DEVICES"))
-    return (_judge(gpus, _select(used, visible), warn), []) if gpus else None
+    return (_judge(gpus, _select(used, visible, by_uuid), warn), []) if gpus else None
 
 
 def _read(path: Path) -> str:

@@ -8,7 +8,7 @@ from typing import Any
 import tensorflow as tf
 
 from hpc_dl.comm.base import warn_once
-from hpc_dl.comm.cuda_builds import warn_of_clashing_libraries, warn_of_unseen_gpus
+from hpc_dl.comm.cuda_builds import check_unseen_gpus, warn_of_clashing_libraries
 from hpc_dl.core.launcher_env import COMM
 from hpc_dl.errors import LaunchError
 from hpc_dl.sync.parameters import unwrap_variable
@@ -27,8 +27,7 @@ def assign_gpus(comm: CommunicatorLike) -> None:
     group = current().group
     if group.comm.size == 1:  # Listing the GPUs would fix CUDA_VISIBLE_DEVICES.
         return
-    if group.comm.rank == 0:
-        warn_of_unseen_gpus("tensorflow")
+    check_unseen_gpus("tensorflow", may_warn=group.comm.rank == 0)
     if not tf.config.list_physical_devices("GPU"):
         return
     if group.comm.rank == 0 and group.comm.name == "torch":
@@ -115,7 +114,7 @@ def check_own_gpu() -> None:
         LaunchError: The node has more ranks than GPUs.
     """
     if current().comm.size == 1:  # `assign_gpus` has not looked at its GPUs.
-        warn_of_unseen_gpus("tensorflow")
+        check_unseen_gpus("tensorflow")
     ranks = current().group.cache.get(_SHARING, ())
     if len(ranks) > 1 and has_gpu():
         raise LaunchError(

@@ -88,6 +88,10 @@ def init(
             f"JAX has connected {jax.process_count()} processes, but this job has {world.size} "
             "ranks; let hvd.init() initialize JAX, and keep the same ranks after hvd.shutdown()"
         )
+    if jax.default_backend() == "cpu" and not jax.config.jax_platforms:
+        from hpc_dl.comm.cuda_builds import check_unseen_gpus
+
+        check_unseen_gpus("jax", may_warn=False)  # JAX warns by itself.
     probe.threads_spin = jax.default_backend() == "gpu"  # NCCL's proxy thread polls the network.
     patches.order_exit.install(_at_exit, _wait_for_all_ranks)
     patches.keep_variables_local.install(local_copy)

@@ -52,8 +52,9 @@ _HOOKS = {
 _ENDING = ".sbatch.j2"
 #: The assumed time to a job's first step, in seconds: modules, preflight, imports and restore.
 STARTUP_SECONDS = 120
-#: An sbatch option without a value. It is removed, so that the site's default applies.
-_UNSET = re.compile(r"^#SBATCH --[a-z-]+=\n", re.MULTILINE)
+#: An sbatch option without a value. It is removed, so that the site's default applies. A count of 0
+#: has the same meaning; see `resources.leave_nodes_to_slurm`.
+_UNSET = re.compile(r"^#SBATCH --([a-z-]+=|nodes=0|ntasks-per-node=0)\n", re.MULTILINE)
 
 
 @dataclass(frozen=True)
@@ -200,7 +201,7 @@ def _environment(template: str) -> Environment:
 def warn_short_time(settings: Settings) -> str:
     """Return a warning if the time limit leaves little time for training, or an empty string."""
     # Slurm may send the signal up to a minute early.
-    left = seconds(settings.time) - _warn_seconds(settings) - 60
+    left = seconds(settings.time or "UNLIMITED") - _warn_seconds(settings) - 60
     if not settings.warn_seconds or left >= STARTUP_SECONDS:
         return ""
     could_warn_later = left + _warn_seconds(settings) > STARTUP_SECONDS
@@ -213,13 +214,16 @@ def warn_short_time(settings: Settings) -> str:
 
 def _warn_seconds(settings: Settings) -> int:
     """Return how many seconds before its time limit a job gets the signal to save."""
-    return int(min(settings.warn_seconds, seconds(settings.time) / 2))
+    return int(min(settings.warn_seconds, seconds(settings.time or "UNLIMITED") / 2))
 
 
 def _values(settings: Settings, work: JobSpec) -> dict[str, Any]:
     values = asdict(settings) | {"warn_seconds": _warn_seconds(settings)} | vars(work)
     values["supervisor"] = words(work.supervisor or supervisor.__file__)
     values["ranks"] = settings.nodes * settings.tasks_per_node
+    values["layout"] = f"{settings.nodes} nodes with {settings.tasks_per_node} ranks each"
+    if not settings.nodes:
+        values["layout"] = "as many nodes as Slurm chooses"
     values["starts_ranks"] = settings.shell_per not in ("node", "job")
     values["gpus"] = gpus_per_node(settings)
     # Templates join lists.

@@ -95,6 +95,11 @@ def resolve(*layers: Mapping[str, Any], used: Collection[str] | None = None) -> 
     ('', ('--gres=gpu:a100:2',), 2)
     """
     split = [_split(layer, used, is_profile=not number) for number, layer in enumerate(layers)]
+    if not any("nodes" in values for values, _ in split):
+        for values, options in split:
+            total = _number(options, "ntasks")
+            if total and (per_node := values.get("tasks_per_node")):
+                values["nodes"] = max(1, total // per_node)
     nodes = merge(*(values for values, _ in split)).nodes
     settings = Settings()
     for values, options in split:
@@ -118,6 +123,37 @@ def gpus_per_node(settings: Settings) -> int:
     options = list(map(parse_option, settings.sbatch_args))
     by_task = _number(options, "gpus-per-task") * settings.tasks_per_node
     return _count_gpus(settings.gpus_per_node, options) or by_task
+
+
+def leave_nodes_to_slurm(settings: Settings, *layers: Mapping[str, Any]) -> Settings:
+    """Request no number of nodes for a job that needs no even layout, unless a layer states one.
+
+    Args:
+        settings: The result of `resolve`, which has put the totals ``--ntasks`` and ``--gpus`` on
+            one node. They become totals again, and a count of 0 stands for an omitted option.
+        layers: Its arguments.
+    """
+    if settings.nodes > 1 or any(states(layer, "nodes") for layer in layers):
+        return settings
+    totals: dict[str, str] = {}
+    for layer in layers:  # The last layer that requests a resource decides on its form.
+        for total, forms in (("ntasks", _TASKS), ("gpus", _GPUS - {"gpus-per-task"})):
+            options = [
+                x for x in map(parse_option, layer.get("sbatch_args", ())) if x.name in forms
+            ]
+            names = {x.name for x in options if x.name != "gres" or _gres_gpus([x])}
+            names |= {name for name in forms if _SETTINGS.get(name) in layer}
+            if names == {total}:
+                totals[total] = next(x.text for x in reversed(options) if x.name == total)
+            elif names:
+                totals.pop(total, None)
+    return replace(
+        settings,
+        nodes=0,
+        tasks_per_node=0 if "ntasks" in totals else settings.tasks_per_node,
+        gpus_per_node="" if "gpus" in totals else settings.gpus_per_node,
+        sbatch_args=(*settings.sbatch_args, *totals.values()),
+    )
 
 
 def drop_unfit_masks(
@@ -212,6 +248,8 @@ def _spread(values: dict[str, Any], options: list[Option], nodes: int) -> list[O
 
     Slurm may otherwise spread them unevenly, and they would not follow a change of ``nodes``.
     """
+    if not nodes:  # The run has left them to Slurm.
+        return options
     others = []
     for option in options:
         kind, colon, total = option.value.rpartition(":")
@@ -226,7 +264,8 @@ def _spread(values: dict[str, Any], options: list[Option], nodes: int) -> list[O
                 f"--{key.replace('_', '-')} instead"
             )
         found = read([f"{key}={kind}{colon}{int(total) // nodes}"])[key]
-        if values.setdefault(key, found) != found:
+        values[key] = values.get(key) or found
+        if values[key] != found:
             raise _contradiction(f"{option.text} on {nodes} nodes", f"{key}={values[key]}")
     return others
 

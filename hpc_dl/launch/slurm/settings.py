@@ -34,7 +34,7 @@ class Settings:
         cpus_per_task: CPU cores per rank.
         gpus_per_node: GPUs per node, such as ``4`` or ``a100:4``.
         mem: Memory per node, such as ``64G``.
-        time: Time limit of each allocation, as ``HH:MM:SS``.
+        time: Time limit of each allocation, as ``HH:MM:SS``. Defaults to the partition's.
         partition: Slurm partition.
         account: Slurm account to charge.
         qos: Slurm quality of service.
@@ -101,7 +101,7 @@ class Settings:
     cpus_per_task: int = 1
     gpus_per_node: str = ""
     mem: str = ""
-    time: str = "01:00:00"
+    time: str = ""
     partition: str = ""
     account: str = ""
     qos: str = ""

@@ -10,7 +10,13 @@ from typing import Any
 
 from hpc_dl.errors import OptionError
 from hpc_dl.launch.slurm.render import used_settings
-from hpc_dl.launch.slurm.resources import Option, parse_option, resolve, states
+from hpc_dl.launch.slurm.resources import (
+    Option,
+    leave_nodes_to_slurm,
+    parse_option,
+    resolve,
+    states,
+)
 from hpc_dl.launch.slurm.settings import Settings
 
 #: The interpreter in a script's first line, also after ``env`` and its options.
@@ -115,11 +121,13 @@ def shell_settings(
         if not (states(own, "ntasks") or states(given, "ntasks")):
             has_cores = states(own, "cpus-per-task") or states(given, "cpus-per-task")
             settings = _one_task_per_node(settings, has_cores)
+    if per == "job":
+        settings = leave_nodes_to_slurm(settings, profile, own, given)
     if "restarts" not in given:
         settings = replace(settings, restarts=0, warn_seconds=given.get("warn_seconds", 0))
         warnings.append(
-            f"as under sbatch, {script} is not restarted at its time limit of {settings.time}; if "
-            "it resumes from a checkpoint, pass --set restarts=100"
+            f"as under sbatch, {script} is not restarted at its time limit; if it "
+            "resumes from a checkpoint, pass --set restarts=100"
         )
     return settings, warnings
 

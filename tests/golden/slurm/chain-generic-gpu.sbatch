@@ -5,7 +5,6 @@
 # One of a chain of 3 jobs. Submit it as many times as the run needs. The jobs run one at a time
 # (`singleton`), each resumes where the previous one stopped, and surplus jobs exit immediately.
 #SBATCH --job-name=digits
-#SBATCH --time=01:00:00
 #SBATCH --dependency=singleton
 #SBATCH --chdir="/home/me/my project"
 #SBATCH --output="/home/me/my project/runs/digits/job.log"

@@ -5,7 +5,6 @@
 # Slurm is not available inside the container. The ranks note in the run directory that they have
 # saved, and the supervisor, which runs outside, requeues the job.
 #SBATCH --job-name=digits
-#SBATCH --time=01:00:00
 #SBATCH --chdir="/home/me/my project"
 #SBATCH --output="/home/me/my project/runs/digits/job.log"
 #SBATCH --open-mode=append

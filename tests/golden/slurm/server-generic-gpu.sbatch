@@ -6,7 +6,6 @@
 # which has its own cores and memory. The job survives process failures, and is requeued after a node
 # failure.
 #SBATCH --job-name=digits
-#SBATCH --time=01:00:00
 #SBATCH --chdir="/home/me/my project"
 #SBATCH --output="/home/me/my project/runs/digits/job.log"
 #SBATCH --open-mode=append

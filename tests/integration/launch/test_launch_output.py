@@ -21,7 +21,7 @@ SIZES = (1, 2, 3)
 @pytest.mark.parametrize("ranks", SIZES)
 @pytest.mark.core
 def test_every_rank_runs_the_script_with_its_arguments(launch: Launch, ranks: int) -> None:
-    done = launch("print(sys.argv[1:], __name__)", "--lr=0.1", "two words", ranks=ranks)
+    done = launch("print(sys.argv[1:], __name__)", "--", "--lr=0.1", "two words", ranks=ranks)
     assert done.code == 0, done.err
     line = "['--lr=0.1', 'two words'] __main__"
     expected = [f"[{rank}] {line}" for rank in range(ranks)] if ranks > 1 else [line]

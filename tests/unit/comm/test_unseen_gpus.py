@@ -44,7 +44,7 @@ def platform(request, tmp_path, monkeypatch):
             (tmp_path / node / "gpu_id").write_text(node)
         monkeypatch.setattr(cuda_builds, "has_gpu_driver", lambda: True)
     monkeypatch.setenv("PATH", str(tmp_path))
-    for name in (*VISIBLE_DEVICES, "ZE_AFFINITY_MASK"):
+    for name in (*VISIBLE_DEVICES, "ZE_AFFINITY_MASK", "SLURM_GPUS_ON_NODE"):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setattr(cuda_builds, "find_gpus", functools.partial(find_gpus, kernel=tmp_path))
     monkeypatch.setattr(cuda_builds, "has_gpu", lambda _: False)
@@ -53,7 +53,7 @@ def platform(request, tmp_path, monkeypatch):
 
 def warning(caplog):
     caplog.clear()
-    cuda_builds.warn_of_unseen_gpus.__wrapped__("torch")
+    cuda_builds.check_unseen_gpus.__wrapped__("torch")
     return caplog.text
 
 
@@ -73,6 +73,21 @@ def test_gpus_that_are_hidden_on_purpose_cause_no_warning(platform, monkeypatch,
     monkeypatch.delenv("ROCR_VISIBLE_DEVICES")
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
     assert not warning(caplog)
+
+
+@pytest.mark.parametrize("has_tools", [True, False])
+def test_allocated_gpus_must_be_usable_or_hidden(platform, has_tools, tmp_path, monkeypatch):
+    monkeypatch.setattr(cuda_builds, "_build_file", lambda _: "")
+    monkeypatch.setattr(cuda_builds, "_KERNEL_DRIVERS", {"NVIDIA": str(tmp_path)})
+    if not has_tools:  # as in a container without --nv
+        monkeypatch.setattr(cuda_builds, "has_gpu_driver", lambda: False)
+    check = functools.partial(cuda_builds.check_unseen_gpus.__wrapped__, "torch", may_warn=False)
+    check()
+    monkeypatch.setenv("SLURM_GPUS_ON_NODE", "2")
+    with pytest.raises(LaunchError, match=f"its {platform} build" if has_tools else "--nv"):
+        check()
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
+    check()
 
 
 def test_the_import_of_tensorflow_runs_no_program(platform, monkeypatch):

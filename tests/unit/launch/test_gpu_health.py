@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from hpc_dl.core.framework_variables import VISIBLE_DEVICES
+from hpc_dl.core.gpu_errors import explain_gpu_error
 from hpc_dl.health import devices
 
 pytestmark = pytest.mark.system
@@ -96,15 +97,26 @@ def test_amd_gpus_beside_an_nvidia_smi_without_a_driver(tmp_path: Path, monkeypa
         node = tmp_path / f"kfd/kfd/topology/nodes/{number}"
         node.mkdir(parents=True)
         (node / "gpu_id").write_text(f"{number}\n")
-        (node / "properties").write_text(f"drm_render_minor {number}\n")
+        (node / "properties").write_text(f"drm_render_minor {number}\nunique_id {number}\n")
     assert result(tmp_path, 2) == "healthy"
     ras = tmp_path / "drm/renderD10/device/ras"
     ras.mkdir(parents=True)
     (ras / "umc_err_count").write_text("ue: 1\nce: 0\n")
-    for flag, visible, expected in (("R", 1, "warning"), ("F", 1, "fault"), ("F", 0, "warning")):
+    cases = [("R", 1, "warning"), ("F", 1, "fault"), ("F", 0, "warning")]
+    cases += [("F", "GPU-000000000000000a", "fault"), ("F", "GPU-0000000000000009", "warning")]
+    for flag, visible, expected in cases:
         (ras / "gpu_vram_bad_pages").write_text(f"0x00000001 : 0x00001000 : {flag}\n")
         monkeypatch.setenv("ROCR_VISIBLE_DEVICES", str(visible))
         assert result(tmp_path, 1) == expected
+
+
+def test_nccls_missing_peer_is_blamed_on_the_binding(monkeypatch) -> None:
+    monkeypatch.setenv("SLURM_STEP_ID", "0")
+    for code in ("", "101 "):
+        assert "--gpu-bind=none" in explain_gpu_error(
+            f"Cuda failure {code}'invalid device ordinal'"
+        )
+    assert "LOCAL_RANK" in explain_gpu_error("CUDA error: invalid device ordinal")
 
 
 def test_the_check_after_a_hang_reports_only_faults_of_gpu_jobs(monkeypatch, capsys) -> None:

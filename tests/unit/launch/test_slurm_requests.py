@@ -235,6 +235,37 @@ def test_an_sbatch_script_brings_its_own_options(project: Path) -> None:
     assert "/$SLURM_ARRAY_TASK_ID" in script
 
 
+@pytest.mark.parametrize(
+    ("lines", "options", "expected"),
+    [
+        ("--ntasks=16 --gpus-per-task=1", "", "cpus-per-task=1 gpus-per-task=1 ntasks=16"),
+        ("--gpus=8 --ntasks=8 --cpus-per-gpu=4", "", "cpus-per-task=4 ntasks=8 gpus=8"),
+        ("--nodelist=a,b", "", "ntasks-per-node=1 cpus-per-task=1"),
+        ("--ntasks=8 --ntasks-per-node=4", "", "nodes=2 ntasks-per-node=4 cpus-per-task=1"),
+        ("--ntasks=8", "--tasks-per-node 2", "ntasks-per-node=2 cpus-per-task=1"),
+        ("--ntasks=8", "--nodes 1", "nodes=1 ntasks-per-node=8 cpus-per-task=1"),
+    ],
+)
+def test_a_batch_script_gets_only_the_stated_limit_and_nodes(
+    project: Path, lines: str, options: str, expected: str
+) -> None:
+    (project / "job.sh").write_text(f"#!/bin/bash\n#SBATCH {lines}\nsrun python train.py\n")
+    script = dry_run(f"job.sh {options}")
+    assert resources(script) == expected
+    assert "--time" not in script
+
+
+def test_a_run_that_has_left_its_nodes_to_slurm_is_resumed(project: Path) -> None:
+    (project / "job.sh").write_text("#!/bin/bash\n#SBATCH --ntasks=8 --gpus=8\nsrun train\n")
+    hpc_dl("submit", "job.sh", "--run-dir", "run")
+    for options, expected in (
+        ("--time 5", "cpus-per-task=1 ntasks=8 gpus=8"),
+        ("--nodes 2", "nodes=2 ntasks-per-node=4 cpus-per-task=1 gpus-per-node=4"),
+    ):
+        done = hpc_dl("resume", "run", *options.split())
+        assert resources((project / "run" / "job.sbatch").read_text()) == expected, done.output
+
+
 @pytest.mark.parametrize("script", ["train.py", "train.sh --shell-per rank"])
 def test_a_run_is_resumed_with_other_resources(
     project: Path, monkeypatch: pytest.MonkeyPatch, script: str
@@ -274,6 +305,14 @@ def test_the_finished_tasks_of_a_sweep_continue_too(project: Path) -> None:
     assert hpc_dl("resume", "run", "--", "--epochs=9").exit_code == 0
     assert record.outcome(project / "run" / "0") == ""
     assert "settings=(--lr=2)" in (project / "run" / "job.sbatch").read_text()
+
+
+def test_checkpoints_are_found_by_the_job_id(project: Path) -> None:
+    hpc_dl("submit", "train.py", "--run-dir", "runs/a")
+    (project / "runs/a/checkpoints/step-000000001.1").mkdir(parents=True)
+    (job,) = record.read(project / "runs/a").jobs
+    by_path = hpc_dl("checkpoint", "ls", "--json", "runs/a").output
+    assert hpc_dl("checkpoint", "ls", "--json", job).output == by_path
 
 
 def test_an_edited_job_script_is_not_replaced(project: Path) -> None:

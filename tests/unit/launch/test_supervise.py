@@ -182,9 +182,11 @@ def test_misuse_is_explained(arguments, advice, tmp_path, monkeypatch):
     assert advice in done.output
 
 
-@pytest.mark.parametrize("name", ["minimal", "srun"])
-def test_the_guide_shows_the_shipped_script(name):
-    assert (ROOT / f"slurm/{name}.sbatch").read_text() in (ROOT / "docs/sbatch.md").read_text()
+@pytest.mark.parametrize("page", ["README.md", "docs/quickstart.md", "docs/sbatch.md"])
+def test_the_guides_show_one_shipped_script(page):
+    text = (ROOT / page).read_text()
+    assert (ROOT / "slurm/srun.sbatch").read_text() in text
+    assert text.count("#!/bin/bash") == 1
 
 
 @pytest.mark.parametrize(
