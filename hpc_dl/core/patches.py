@@ -14,7 +14,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from datetime import timedelta
 from types import CodeType
-from typing import Any, NoReturn, Protocol
+from typing import Any, ClassVar, NoReturn, Protocol
 
 from hpc_dl.core.patching import patch
 from hpc_dl.errors import UnsupportedError
@@ -30,11 +30,12 @@ class _TrackedExit(SystemExit):
     the exit, and C's ``on_exit`` runs only after ``MPI_Finalize``, which would hang.
     """
 
-    callback: Callable[[object], None] | None = None
+    callbacks: ClassVar[list[Callable[[object], None]]] = []
 
     def __del__(self) -> None:
-        if sys._getframe().f_back is None and _TrackedExit.callback is not None:
-            _TrackedExit.callback(self.code)
+        if sys._getframe().f_back is None:
+            for callback in self.callbacks:
+                callback(self.code)
 
 
 _runner_catches_exit = False
@@ -49,7 +50,8 @@ def leave_exit_to_runner() -> None:
 
 def on_uncaught_exit(callback: Callable[[object], None]) -> None:
     """Call ``callback`` with the argument of the ``sys.exit`` that ends the program."""
-    _TrackedExit.callback = callback
+    if callback not in _TrackedExit.callbacks:
+        _TrackedExit.callbacks.append(callback)
     _track_exits.install()
 
 

@@ -429,4 +429,5 @@ def test_the_log_names_what_the_job_lacks(cluster: Cluster, tmp_path: Path) -> N
     for job in (erased, kept):
         job.ends_as("COMPLETED", 0)
         assert ("--open-mode=append" in job.log) == (job is erased)
+        assert (job.run / "all-starts.log").exists() == (job is erased)
         assert "--signal" not in job.log  # It would kill this job.

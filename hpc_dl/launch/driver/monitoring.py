@@ -12,6 +12,7 @@ from hpc_dl.health.coordinator import Coordinator
 from hpc_dl.health.records import Hang
 from hpc_dl.health.settings import chosen_run
 from hpc_dl.launch.restarts.diagnosis import describe_exclusions, find_faulty_nodes, hang_failure
+from hpc_dl.launch.restarts.evidence import hang_event
 from hpc_dl.launch.restarts.policy import record_restart
 
 if TYPE_CHECKING:  # It imports NumPy, which the command line does not need.
@@ -88,7 +89,7 @@ class HangEvictor:
             host: The host of the evicted ranks, if they have a single one.
             hosts: The job's hosts, if it can do without one of them.
         """
-        failure = hang_failure(hang._asdict())
+        failure = hang_failure(hang_event(hang._asdict()))
         if host:  # Its name in the user's list may be an alias.
             named = [host if name == failure.node else name for name in failure.faulty]
             failure = failure._replace(node=host, faulty=named)

@@ -157,10 +157,10 @@ def _set_up(path: Path, place: RankPlacement, may_serve: bool) -> None:
     if place.rank == 0:
         is_submitted = SUPERVISOR in os.environ
         resume_guard.install(os.environ, is_submitted, is_first, os.environ.get(_LOADED, ""))
-    _report_ending(record, place)
+    _report_ending(record, place, may_serve)
 
 
-def _report_ending(record: "AttachedRecord", place: RankPlacement) -> None:
+def _report_ending(record: "AttachedRecord", place: RankPlacement, may_serve: bool) -> None:
     """Tell the record how the script ends, which no runner of ours is there to see."""
     from hpc_dl.launch.protocol import ExitReport
     from hpc_dl.launch.rank import resume_guard
@@ -175,7 +175,8 @@ def _report_ending(record: "AttachedRecord", place: RankPlacement) -> None:
         nonlocal has_ended
         if os.getpid() == process and not has_ended:
             has_ended = True
-            if record.end_training(report) and place.rank == 0:
+            is_idle = may_serve and not instrumentation.observed.steps
+            if record.end_training(report, is_idle) and place.rank == 0:
                 resume_guard.note_finished_training(os.environ)
 
     def on_error(
@@ -191,6 +192,12 @@ def _report_ending(record: "AttachedRecord", place: RankPlacement) -> None:
         if code not in (0, os.EX_TEMPFAIL) and isinstance(handled, Exception):
             end(replace(describe_error(handled), code=code))
 
+    def on_uncaught_exit(status: object) -> None:
+        code, message = exit_code(status)
+        if code not in (0, os.EX_TEMPFAIL):
+            end(ExitReport(code, message))
+
     sys.excepthook = on_error
+    patches.on_uncaught_exit(on_uncaught_exit)
     patches.watch_exits(on_exit)
     atexit.register(end, ExitReport(0))

@@ -1,52 +1,21 @@
-"""Find out why a job has ended, and which nodes are at fault."""
+"""Find the cause of a failure in the messages of native code, and the nodes that are at fault."""
 
 import os
 import re
 import signal
-import time
-from contextlib import suppress
-from typing import Any, Dict, Mapping, NamedTuple, Optional, Sequence
+from typing import Dict, Mapping, NamedTuple, Optional, Sequence
 
-from hpc_dl.core.run_files import HANGS, OOM_KILL, PREDICTED, RESTARTS, SAVES
-from hpc_dl.launch.restarts.ending import (
-    DEVICE_ERROR,
-    ERROR,
-    FAILED,
-    FINISHED,
-    HANG,
-    HUNG,
-    LAUNCH_FAILURE,
-    NODE_FAILURE,
-    OUT_OF_MEMORY,
-    RAN_TO_END,
-    SIGNAL,
-    STOPPED,
-    TIME_LIMIT,
-    Ending,
-)
-from hpc_dl.launch.restarts.files import file_size, modified, read_lines
+from hpc_dl.core.run_files import RESTARTS
+from hpc_dl.core.start_record import Event
+from hpc_dl.launch.restarts.ending import DEVICE_ERROR, HANG, LAUNCH_FAILURE, OUT_OF_MEMORY
+from hpc_dl.launch.restarts.files import read_lines
 
 #: Seconds for the health check of a job's nodes.
 CHECK_TIMEOUT = 180.0
-#: Seconds before the end of a job within which an out-of-memory kill may be its cause.
-OOM_SECONDS = 300.0
-#: Seconds for which `has_saved` searches, and the message if they do not suffice.
-SEARCH_SECONDS = 5.0
-SEARCH_INCOMPLETE = (
-    "found no new checkpoint, but there are too many files to check them all; if the script does "
-    "save, make it save in the run directory ($HPC_DL_RUN_DIR), which is searched first"
-)
 REPEATED = "the last two failures began there"
-#: New files that do not count as a save: logs, figures, and files that a `Checkpointer` writes
-#: before the manifest. No run resumes from a named checkpoint either.
-_NO_SAVE = re.compile(
-    r".*/_named/[^/]+/step-\d[^/]*/[^/]*|"
-    r"(?!.*/manifest\.json$).*/((step-|lock\.)\d[^/]*/.*|room|log|events\.out\.[^/]*"
-    r"|[^/]*\.(csv|err|jsonl?|log|out|pdf|png|pyc?|sbatch|toml|txt|ya?ml))"
-)
 #: Errors of the drivers and collective libraries of NVIDIA, AMD and Intel.
 _DEVICE_ERROR = re.compile(
-    r"(CUDA|HIP)( driver| runtime)? (error|failure)|CUDA_ERROR_|\bECC\b"
+    r"(CUDA|HIP)( driver| runtime)? (error|failure)|CUDA_ERROR_|\bECC (error|uncorr)|ctable ECC"
     r"|(CUBLAS|CUDNN|HIPBLAS)_STATUS_(EXECUTION_FAILED|INTERNAL_ERROR)|miopenStatusInternalError"
     r"|[NR]CCL (error|communicator was aborted)|nccl[A-Z]\w+Error|DistBackendError.*[NRX]CCL"
     r"|[Ww]atchdog thread terminated"
@@ -76,8 +45,9 @@ _ABORT = re.compile(
     r"(?:what\(\): +|(?=(?:Memory access fault|HW Exception) by GPU"
     r"|ProcessGroupNCCL's watchdog got stuck))(.*)"
 )
-#: What faulthandler prints on SIGABRT. A launcher or a shell may hide the signal.
-_ABORTED = "Fatal Python error: Aborted"
+#: What faulthandler prints on a fatal signal, which a launcher or a shell may hide.
+FATAL_ERROR = "Fatal Python error: "
+_ABORTED = f"{FATAL_ERROR}Aborted"
 #: Errors of a process whose peer, rank or loader worker has died. They do not say why it has.
 _FOLLOW_ON = re.compile(
     r"Connection (closed|reset) by|Broken ?[Pp]ipe|ncclRemoteError|remote process exited"
@@ -135,12 +105,10 @@ class Failure(NamedTuple):
     faulty: Sequence[str] = ()
 
 
-def hang_failure(hang: Mapping[str, Any]) -> Failure:
-    """Convert a record of the monitor, as in `hpc_dl.health.records.Hang`, to a `Failure`."""
-    hosts, ranks = list(set(hang["hosts"])), hang["members"] or hang["ranks"]
-    node, rank = hosts[0] if len(hosts) == 1 else "", ranks[0] if ranks else None
-    message = "the job hung: {}".format(hang["message"])
-    return Failure(HANG, message, node, rank, hang["began"], hang["faulty_hosts"])
+def hang_failure(hang: Event) -> Failure:
+    """Return the failure for a hang that the monitor has reported."""
+    message = f"the job hung: {hang.text}"
+    return Failure(HANG, message, hang.node, hang.rank, hang.since, hang.faulty)
 
 
 class Crash(NamedTuple):
@@ -162,25 +130,22 @@ class Crash(NamedTuple):
         return f"{who}failed with exit code {self.code}{reason}"
 
 
-def find_crash(code: int, first: Mapping[str, Any], log: str) -> Optional[Crash]:
+def find_crash(first: Event, log: str) -> Optional[Crash]:
     """Return the first failure of a rank, or None if no rank has failed by itself.
 
     srun's own exit code does not tell: it is the highest of all, which is usually the 143 of the
     ranks that srun has terminated.
 
     Args:
-        code: The exit code that the first failing rank has recorded, or 0.
-        first: Its ``rank``, ``node``, ``error`` (the traceback) and ``summary``, and whether its
-            script had been ``stopped`` by a signal, as srun does after another rank's failure.
+        first: The first failure that the ranks have reported, whose code is 0 if there is none.
         log: The end of the job's output, which alone tells of ranks that could record nothing.
     """
     recorded = None
-    if code:
-        error = first.get("error", "")
-        is_follow_on = _FOLLOW_ON.search(error) or _STOPPED_CHILD.search(error)
-        is_indirect = bool(is_follow_on or first.get("stopped"))
-        where = first.get("rank"), first.get("node", "")
-        recorded = Crash(code, where[0], where[1], first.get("summary", ""), is_indirect)
+    if first.code:
+        is_follow_on = _FOLLOW_ON.search(first.error) or _STOPPED_CHILD.search(first.error)
+        # srun signals the ranks after the failure of another one.
+        is_indirect = bool(is_follow_on) or first.why == "stopped"
+        recorded = Crash(first.code, first.rank, first.node, first.text, is_indirect)
         if not is_indirect:
             return recorded
     for found in _MPIRUN_EXIT.finditer(log):
@@ -233,6 +198,7 @@ def explain_failure(
         rank = None
         lines = _ABORT.findall(log) or lines
     found = [line for line in lines if _DEVICE_ERROR.search(line) or _TIMEOUT.search(line)]
+    found = [line for line in found if "Error: [Errno " not in line]  # It quotes a file's name.
     if not found or _SCRIPT_ERROR.search("\n".join(lines)) or _ASSERTION.search(log):
         return None
     # After a timeout, the watchdog aborts the communicator, which fails the script's next call.
@@ -318,194 +284,3 @@ def find_faulty_nodes(
 def describe_exclusions(faulty: Mapping[str, str]) -> str:
     """Return a clause for each node that is excluded, to append to a message."""
     return "".join(f"; excluding {node} ({why})" for node, why in sorted(faulty.items()))
-
-
-class Evidence:
-    """The records that the monitor and rank 0 add to a run directory during one start."""
-
-    def __init__(self, run: str) -> None:
-        self._hangs, self._oom_kill = os.path.join(run, HANGS), os.path.join(run, OOM_KILL)
-        self._offset, self._earlier_kill = file_size(self._hangs), modified(self._oom_kill)
-        self._saves = os.path.join(run, SAVES)
-        self._saves_offset = file_size(self._saves)
-
-    def saves(self, event: str) -> str:
-        """Return the text of the resume guard's last event of a kind, or an empty string."""
-        records = read_lines(self._saves, self._saves_offset)
-        texts = [str(one.get("text")) for one in records if one.get("event") == event]
-        return texts[-1] if texts else ""
-
-    def has_progress(self, since: int) -> Optional[bool]:
-        """Return whether the job has saved, and has not started from scratch to do so.
-
-        The result is None if `has_saved` cannot tell.
-
-        Args:
-            since: The start of the job, as a modification time in nanoseconds.
-        """
-        if self.saves("from scratch"):
-            return False
-        if self.saves("saved") or self.saves(PREDICTED):
-            return True
-        return has_saved(os.path.dirname(self._saves), since)
-
-    def hang(self, after: float = 0.0, sent: Optional[Dict[str, Any]] = None) -> Optional[Failure]:
-        """Return the hang for which the monitor has ended the job, if it has.
-
-        Args:
-            after: The Unix time before which hangs do not count.
-            sent: The record that the monitor has sent to the launcher, if any.
-        """
-        for record in [sent or {}, *read_lines(self._hangs, self._offset)]:
-            with suppress(KeyError, TypeError):
-                if record["state"] == "ended" and record.get("time", after) >= after:
-                    return hang_failure(record)
-        return None
-
-    def oom_kill(self) -> str:
-        """Return the description of a recent out-of-memory kill, or an empty string."""
-        at = modified(self._oom_kill)
-        if at == self._earlier_kill or at / 1e9 < time.time() - OOM_SECONDS:
-            return ""
-        return "".join(str(record.get("message", "")) for record in read_lines(self._oom_kill))
-
-
-def may_be_save(path: str) -> bool:
-    """Return whether a file may hold training state, unlike a log or a figure."""
-    return not _NO_SAVE.fullmatch(path)
-
-
-def has_saved(run: str, since: int) -> Optional[bool]:
-    """Return whether a job has saved, through a `Checkpointer` or the script's own code.
-
-    Calls such as ``torch.save`` are detected by new files in the run or working directory. The
-    result is None if the search runs out of time, as it may beside a large dataset.
-
-    Args:
-        run: The run directory.
-        since: The start of the job, as a modification time in nanoseconds.
-    """
-    end = time.monotonic() + SEARCH_SECONDS
-    output = {os.path.realpath(f"/proc/self/fd/{number}") for number in (1, 2)}
-    for top in (run, os.getcwd()):
-        for folder, folders, files in os.walk(top):
-            if "submit.json" in files and folder != run:  # another run
-                folders.clear()
-                continue
-            folders[:] = [x for x in folders if x[0] != "." and x not in ("slurm", "health")]
-            for name in files:
-                path = os.path.join(folder, name)
-                if may_be_save(path) and path not in output and modified(path) > since:
-                    return True
-                if time.monotonic() > end:
-                    break
-            if time.monotonic() > end:
-                return None
-            # Newest first, so that the job's outputs come before its dataset. Sorting a great many
-            # directories would itself exceed the time.
-            if len(folders) <= 1000:
-                times = {name: modified(os.path.join(folder, name)) for name in folders}
-                folders.sort(key=times.__getitem__, reverse=True)
-    return False
-
-
-class Facts(NamedTuple):
-    """The facts about a start whose job script has exited.
-
-    Args:
-        exit_code: The job script's exit code, or None if it was still running at the time limit.
-            mpirun may return 0 even after a node failure.
-        outcome: An `hpc_dl.launch.rank.outcome.Outcome` written by the ranks, ``end REASON`` or
-            ``requeue REASON`` as written by the job script, or empty.
-        ran_to_end: Whether every rank has run the script to its end.
-        request: `TIME_LIMIT`, `PREEMPTION`, `CANCEL` or `SIGNAL` if the job was asked to stop.
-        crash: The first failure of a rank.
-        failure: The hang, device error or out-of-memory kill, if there was one.
-        lost_nodes: The nodes that do not respond.
-        from_scratch: The remedy, if the script trained without loading its earlier checkpoints.
-    """
-
-    exit_code: Optional[int]
-    outcome: str = ""
-    ran_to_end: bool = False
-    request: str = ""
-    crash: Optional[Crash] = None
-    failure: Optional[Failure] = None
-    lost_nodes: Sequence[str] = ()
-    from_scratch: str = ""
-
-
-def classify(facts: Facts) -> Ending:
-    """Return how a start has ended."""
-    word, _, reason = facts.outcome.partition(" ")
-    if word == "end":
-        code = 1 if facts.exit_code is None else facts.exit_code
-        return Ending(
-            FAILED if code else FINISHED, code, reason, ERROR if code else "", None, "", True
-        )
-    if word == "finished" and facts.exit_code == 0:
-        return Ending(FINISHED, 0, "finished", is_final=True)
-    ending = _classify_unfinished(facts)
-    # A restart after a hang or an error would overwrite the final model, which rank 0 has saved.
-    is_rank_0_done = word == "finished" and ending.state == FAILED and ending.cause != NODE_FAILURE
-    if facts.ran_to_end:
-        what = ending.message if ending.state == FAILED else f"it was ended ({ending.cause})"
-        message = f"{RAN_TO_END}: {what}"
-        code = 1 if ending.code == os.EX_TEMPFAIL else ending.code
-        return ending._replace(state=FAILED, code=code, message=message, is_final=True)
-    if is_rank_0_done:
-        return ending._replace(is_final=True)
-    if facts.from_scratch and ending.cause in (TIME_LIMIT, SIGNAL):
-        # The next start would get no further than this one.
-        message = f"{ending.message}; not requeued, because {facts.from_scratch}"
-        return ending._replace(message=message, is_final=True)
-    return ending
-
-
-def _classify_unfinished(facts: Facts) -> Ending:
-    word, _, reason = facts.outcome.partition(" ")
-    crash = facts.crash
-    failure = facts.failure
-    code = facts.exit_code
-
-    def stopped(message: str) -> Ending:
-        return Ending(STOPPED, os.EX_TEMPFAIL, message, facts.request or SIGNAL)
-
-    if word == "requeue":
-        return stopped(reason)
-    if code == os.EX_TEMPFAIL or word == "saved":
-        return stopped("saved")
-    if word == "stopped" and facts.request:
-        return stopped("the script exited on the stop signal")
-    if code is None:
-        return stopped("reached its time limit before it had saved")
-    if failure is not None and failure.cause != OUT_OF_MEMORY:
-        if failure.cause == HANG:
-            code = HUNG
-        elif code in (0, 128 + signal.SIGTERM):
-            code = 1
-        return Ending(FAILED, code, failure.message, failure.cause, failure.rank, failure.node)
-    if facts.lost_nodes or word == "unfit":
-        lost = "lost " + ", ".join(facts.lost_nodes)
-        message = lost if facts.lost_nodes else "a node failed the preflight check"
-        return Ending(FAILED, os.EX_TEMPFAIL, message, NODE_FAILURE)
-    # Slurm reports a kill only when the step ends, even one that the job survived long ago. So a
-    # lost node comes first.
-    if failure is not None:
-        code = 128 + signal.SIGKILL
-        return Ending(
-            FAILED, code, f"{failure.message}; failed with exit code {code}", OUT_OF_MEMORY
-        )
-    if crash is not None and not (facts.request and crash.is_indirect):
-        return Ending(FAILED, crash.code, crash.describe(), ERROR, crash.rank, crash.node)
-    if word == "stopped":  # Somebody has signaled the ranks, and wants them to end.
-        return stopped("the script exited on SIGTERM")._replace(is_final=True)
-    if facts.request or code == 128 + signal.SIGTERM:
-        # Slurm may terminate a preempted job's ranks without signaling the supervisor.
-        return stopped("stopped before it had saved")
-    if code:
-        return Ending(FAILED, code, Crash(code).describe(), ERROR)
-    if word == "started":  # It has left through os._exit or os.exec, and srun vouches for the code.
-        return Ending(FINISHED, 0, "finished", is_final=True)
-    message = "the launcher reports success, but rank 0 did not finish the script"
-    return Ending(FAILED, 1, message, ERROR, is_final=True)

@@ -5,12 +5,13 @@ first gets the stop request that precedes its time limit, which reaches only the
 its supervisor to cancel the job afterwards, instead of requeuing it.
 """
 
-import os
 import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
-from hpc_dl.core.run_files import CANCEL, MARKS, UNHANDLED
+from hpc_dl.core import start_record
+from hpc_dl.core.old_marks import read_marks
+from hpc_dl.core.run_files import CANCEL, RECORD
 from hpc_dl.errors import HpcDlError
 from hpc_dl.launch.slurm import jobs, record
 from hpc_dl.launch.slurm.jobs import SlurmJob
@@ -100,7 +101,7 @@ def _mark_cancelled(folder: Path) -> bool:
     """Tell a job's supervisor not to requeue it, and return whether that was possible."""
     try:
         # The supervisor of an earlier release would ignore the mark, and has not created the file.
-        with (folder / "slurm" / MARKS / CANCEL).open("r+") as file:
+        with (folder / "slurm" / RECORD / CANCEL).open("r+") as file:
             file.write("cancelled\n")
     except OSError:
         return False
@@ -108,7 +109,6 @@ def _mark_cancelled(folder: Path) -> bool:
 
 
 def _has_no_handler(folder: Path) -> bool:
-    try:
-        return UNHANDLED in os.listdir(folder / "slurm" / MARKS)  # NFS would cache a failed stat.
-    except OSError:  # The supervisor is ending the job.
-        return False
+    start = folder / "slurm" / RECORD
+    events = start_record.read(start, start_record.UNHANDLED) + read_marks(start)
+    return bool(start_record.select(events, start_record.UNHANDLED))

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from launcher_variables import LAUNCHER_VARIABLES
 
-from hpc_dl.core import run_files
+from hpc_dl.core import run_files, start_record
 from hpc_dl.core.launcher_env import ATTACH, RUN_DIR, STARTED_BEFORE
 
 pytestmark = pytest.mark.system
@@ -29,7 +29,7 @@ def test_a_rank_may_load_its_checkpoint_in_any_way_before_it_attaches(
     read: str, tmp_path: Path
 ) -> None:
     run = tmp_path / "run"
-    (run / "slurm" / run_files.MARKS).mkdir(parents=True)
+    (run / "slurm" / run_files.RECORD).mkdir(parents=True)
     (tmp_path / "data").touch()
     os.utime(tmp_path / "data", (0, 0))
     saved = tmp_path.resolve() / "last.pt"
@@ -45,3 +45,19 @@ def test_a_rank_may_load_its_checkpoint_in_any_way_before_it_attaches(
     )
     assert saved.read_bytes() == (b"later" if read == "last.pt" else b"earlier"), done.stderr
     assert ("started from scratch" in done.stderr) == (read == "data")
+
+
+@pytest.mark.parametrize(
+    ("end", "code"), [("sys.exit(3)", 3), ("with suppress(SystemExit): sys.exit(3)", 0)]
+)
+def test_an_exit_code_is_recorded_unless_it_is_caught(end: str, code: int, tmp_path: Path) -> None:
+    record = tmp_path / run_files.RECORD
+    start_record.create(record)
+    environ = {name: value for name, value in os.environ.items() if name not in LAUNCHER_VARIABLES}
+    environ |= {ATTACH: str(tmp_path / run_files.OUTCOME), "HPC_DL_MONITOR": "0"}
+    script = "import sys; from contextlib import suppress; from hpc_dl import world\n"
+    command = [sys.executable, "-c", f"{script}world.init_framework()\n{end}"]
+    done = subprocess.run(command, cwd=tmp_path, env=environ, capture_output=True, timeout=120)
+    last = start_record.read(record)[-1]
+    assert (done.returncode, last.code) == (code, code), done.stderr
+    assert last.kind == (start_record.CRASHED if code else start_record.ENDED)

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from hpc_dl.checkpoint import Store
 from hpc_dl.checkpoint.scheduling.save_scheduler import Interval, SaveScheduler
 from hpc_dl.checkpoint.scheduling.stop import Reason, exit_after_save
-from hpc_dl.core.run_files import MARKS
+from hpc_dl.core.run_files import RECORD
 from hpc_dl.core.stopping import stop_requests
 from hpc_dl.errors import Interrupted
 from hpc_dl.launch.rank import outcome
@@ -116,7 +116,7 @@ def test_compile_workers_outlive_a_stop_signal(tmp_path):
 @pytest.mark.parametrize("reason", [Reason.TIME, Reason.SIGINT])
 def test_no_stage_begins_after_a_stop_by_the_clock(tmp_path, monkeypatch, reason):
     """The control is a program that someone has stopped, and that its shell script starts again."""
-    (tmp_path / MARKS).mkdir()
+    (tmp_path / RECORD).mkdir()
     environment = {}
     record = AttachedRecord(tmp_path / "outcome", environment, mock.Mock(rank=1))
     monkeypatch.setenv(SHELL_MARKS, environment[SHELL_MARKS])

@@ -56,7 +56,7 @@ def test_ucx_is_not_excluded_without_the_launcher(tmp_path: Path) -> None:
     ("text", "recorded"),
     [("raise SystemExit(3)", "3"), ("1 / 0", "1"), ("", None), ("raise SystemExit(75)", None)],
 )
-def test_a_rank_that_fails_records_its_exit_code(
+def test_a_rank_that_fails_tells_the_supervisor_of_an_earlier_release(
     tmp_path: Path, text: str, recorded: str | None
 ) -> None:
     (tmp_path / "script.py").write_text(text)

@@ -54,6 +54,9 @@ REFUSED = {
     "before training": f"START and torch.save(START, 'last.pt'); {SAVE}",
     "caught": "train()\ntry: torch.save(START, 'last.pt')\nexcept Exception: pass",
     "loads a cache": f"torch.load('data.pt') if START else torch.save(0, 'data.pt'); {SAVE}",
+    "reads a later cache": (
+        f"START and open('val.pkl'); {SAVE}; open('val.pkl', 'w'); {SAVE}; {SAVE}"
+    ),
     "reads its log": f"START and open('log.txt').read(); {SAVE}; open('log.txt', 'w')",
     "reads a new file": f"torch.save(0, 'init.pt'); torch.load('init.pt'); {SAVE}",
 }
@@ -63,6 +66,13 @@ ACCEPTED = {
     "rewrites a cache": f"torch.save(0, 'data.pt'); START and torch.load('last.pt'); {SAVE}",
     "loads a copy": f"START and torch.load('best.pt'); {SAVE}; shutil.copy('last.pt', 'best.pt')",
     "pickle": f"START and open('state.pkl', 'rb'); {SAVE}; pickle.dump(1, open('state.pkl', 'wb'))",
+    "rarer pickle": (
+        f"START and open('state.pkl'); {SAVE}; open('state.pkl', 'w'); {SAVE}; "
+        f"open('state.pkl', 'w'); {SAVE}; {SAVE}"
+    ),
+    "numbered pickles": (
+        f"START and open('2.pkl')\nfor n in range(3): {SAVE}; START or open(f'{{n}}.pkl', 'w')"
+    ),
     "safetensors": (
         f"START and safetensors.torch.load_file('w.safetensors'); {SAVE}; "
         "safetensors.torch.save_file({'w': torch.ones(1)}, 'w.safetensors')"
@@ -101,7 +111,7 @@ def test_a_checkpoint_that_was_not_loaded_is_kept(starts, name: str) -> None:
 def test_a_script_that_resumes_is_left_alone(starts, name: str) -> None:
     folder, codes = starts
     assert codes[name] == 0
-    assert set(events(folder / name / "run")) == {"saved"}
+    assert set(events(folder / name / "run")) - {"cache"} == {"saved"}
 
 
 def test_a_script_that_destroys_nothing_is_only_warned(starts) -> None:

@@ -1,14 +1,17 @@
 """The search for checkpoints whose format rank 0 does not recognize."""
 
 import itertools
+import json
 import os
+import subprocess
+import sys
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 from fake_slurm import Job
 
-from hpc_dl.launch.restarts import diagnosis
+from hpc_dl.launch.restarts import evidence
 
 
 @pytest.mark.parametrize("saves", [False, True])
@@ -25,18 +28,69 @@ def test_a_large_dataset_neither_counts_as_a_save_nor_hides_one(
     if saves:
         Path("out").mkdir()
         Path("out", "state.npz").touch()
-    assert diagnosis.has_saved("run", since=2) is saves
+    assert evidence.has_saved("run", since=2) is saves
     # Each look at the clock takes a second.
-    monkeypatch.setattr(diagnosis, "time", SimpleNamespace(monotonic=itertools.count().__next__))
-    assert diagnosis.has_saved("run", since=2) is (True if saves else None)
+    monkeypatch.setattr(evidence, "time", SimpleNamespace(monotonic=itertools.count().__next__))
+    assert evidence.has_saved("run", since=2) is (True if saves else None)
 
 
 @pytest.mark.system
-def test_an_incomplete_search_counts_towards_the_limit_and_is_reported(tmp_path: Path) -> None:
+def test_an_incomplete_search_counts_as_progress(tmp_path: Path) -> None:
     job = Job(tmp_path)
     start = job.bin / "start.py"
-    change = f"sys.modules[{diagnosis.__name__!r}].SEARCH_SECONDS = -1\ndel sys"
+    change = f"sys.modules[{evidence.__name__!r}].SEARCH_SECONDS = -1\ndel sys"
     start.write_text(start.read_text().replace("del sys", change))
     job.start("exit 143")
-    assert (job.run / "slurm" / "unsaved").read_text() == "7 0\n"
-    assert diagnosis.SEARCH_INCOMPLETE in (job.run / "slurm" / "history").read_text()
+    assert not (job.run / "slurm" / "unsaved").exists()
+
+
+#: What each start does, and whether the second one has made progress.
+SCRIPTS = {
+    "rewrites": ("open('out.tsv', 'w')", False),
+    "renames": ("open('tmp', 'w'); os.replace('tmp', 'out.tsv')", False),
+    "reads its data": ("open(os.devnull); open('data.bin'); open('out.tsv', 'w')", False),
+    "loads": ("START and open('state.pkl'); open('state.pkl', 'w')", True),
+    "loads its position": ("START and open('at.json'); open('a', 'w'); open('at.json', 'w')", True),
+    "appends": ("print(1, file=open('out.tsv', 'a'))", True),
+    "updates in place": ("print(1, file=open('out.npy', 'r+' if START else 'w'))", True),
+    "skips outputs": ("open(f'{START}.npy', 'w')", True),
+    "saves natively": (
+        "open('out.tsv', 'w'); os.system('echo >a; true'); os.rename('a', 'b')",
+        True,
+    ),
+}
+RESTARTS = """
+import json, os, sys, time
+from pathlib import Path
+from hpc_dl.launch.rank.progress import watch_outputs
+from hpc_dl.launch.restarts.evidence import Evidence
+
+found = {}
+for name, source in json.loads(sys.argv[1]).items():
+    run = Path(sys.argv[2], name, "run")
+    (run / "slurm").mkdir(parents=True)
+    os.chdir(run.parent)
+    Path("data.bin").touch()
+    os.utime("data.bin", (1, 1))
+    (run / "slurm" / "history").write_text(f"{time.time():.0f} 7 0 started on n1")
+    for START in range(2):
+        time.sleep(0.02)  # The clock of files moves on only every few milliseconds.
+        (run / "slurm" / "nodes").touch()
+        time.sleep(0.02)
+        evidence = Evidence(str(run))
+        if not (child := os.fork()):
+            START and watch_outputs(run)
+            exec(source)
+            os._exit(0)
+        assert os.waitpid(child, 0)[1] == 0
+    found[name] = evidence.has_progress((run / "slurm" / "nodes").stat().st_mtime_ns)
+print(json.dumps(found))
+"""
+
+
+def test_a_restart_that_only_rewrites_its_outputs_has_made_no_progress(tmp_path: Path) -> None:
+    sources = json.dumps({name: source for name, (source, _) in SCRIPTS.items()})
+    command = [sys.executable, "-c", RESTARTS, sources, tmp_path]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=120)
+    assert done.returncode == 0, done.stderr
+    assert json.loads(done.stdout) == {name: result for name, (_, result) in SCRIPTS.items()}

@@ -10,6 +10,7 @@ import pytest
 from fake_slurm import Job
 
 from hpc_dl.core.run_files import RESTARTS
+from hpc_dl.core.start_record import CRASHED, Event
 from hpc_dl.launch.restarts.diagnosis import find_crash
 from hpc_dl.launch.restarts.ending import FAILED, FINISHED, RAN_TO_END, STOPPED, read_ending
 from hpc_dl.launch.restarts.files import read_lines
@@ -214,11 +215,11 @@ def test_a_script_that_ran_to_its_end_is_not_requeued_by_slurm(tmp_path: Path) -
 def test_the_first_crash_is_found_in_the_log() -> None:
     closed = {"rank": 0, "node": "n1", "error": "RuntimeError: Connection closed by peer"}
     srun = "srun: error: n2: tasks 5-6: Bus error (core dumped)\nsrun: error: n1: task 0: Killed\n"
-    assert find_crash(1, closed, srun)[:3] == (135, 5, "n2")
+    assert find_crash(Event(CRASHED, code=1, **closed), srun)[:3] == (135, 5, "n2")
     mpirun = "prterun noticed that process rank 3 with PID 7 on node n2 exited on\nsignal 11 (Segm"
-    assert find_crash(0, {}, mpirun)[:3] == (139, 3, "n2")
+    assert find_crash(Event(CRASHED), mpirun)[:3] == (139, 3, "n2")
     slow = "srun: error: n1: task 0: Terminated\nsrun: error: n2: task 1: Killed\n"
-    assert find_crash(0, {}, slow) is None
+    assert find_crash(Event(CRASHED), slow) is None
 
 
 def test_the_records_of_earlier_releases_are_read(tmp_path: Path) -> None:

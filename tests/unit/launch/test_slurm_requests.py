@@ -1,6 +1,5 @@
 """What people type after `submit` and `resume` is accepted, or refused without leaving a trace."""
 
-import json
 import re
 from pathlib import Path
 from shutil import copytree
@@ -190,8 +189,7 @@ def test_a_terminated_peer_is_not_the_last_error(tmp_path: Path) -> None:
 def test_a_long_error_keeps_the_remedy_at_its_end(tmp_path: Path) -> None:
     error = f"CheckpointError: {'word ' * 1000}set HPC_DL_CONTINUE_FROM=/{'long/' * 40}"
     (tmp_path / "log").write_text(error)
-    outcome._record_error(ExitReport(1, error), tmp_path / "outcome", find_place(), False)
-    recorded = json.loads((tmp_path / "error").read_text())["summary"]
+    recorded = outcome._describe_crash(ExitReport(1, error), "worker", find_place(), "").text
     for shown in (last_error(tmp_path / "log"), recorded):
         assert (shown[:100], shown[-250:]) == (error[:100], error[-250:])
         assert len(shown) <= 1000

@@ -10,9 +10,10 @@ from pathlib import Path
 import pytest
 from fake_slurm import Job, ranks
 
-from hpc_dl.launch.restarts.diagnosis import Facts, classify
-from hpc_dl.launch.restarts.ending import SIGNAL
+from hpc_dl.core.start_record import ENDED, SCRIPT, Event
+from hpc_dl.launch.restarts.ending import SIGNAL, Ending
 from hpc_dl.launch.restarts.policy import END, REQUEUE, RESTART, Restarts, decide
+from hpc_dl.launch.restarts.verdict import Start, classify
 from hpc_dl.launch.slurm import submission, supervisor
 from hpc_dl.launch.slurm.site import load
 
@@ -28,6 +29,11 @@ TIMED_OUT = "JobState=COMPLETING Reason=TimeLimit"
 @pytest.fixture
 def job(tmp_path: Path) -> Job:
     return Job(tmp_path)
+
+
+def ending(exit_code: int, outcome: str = "", **facts: object) -> Ending:
+    word, _, reason = outcome.partition(" ")
+    return classify(Start(exit_code, [Event(ENDED, SCRIPT, word, reason)], **facts)).ending
 
 
 @pytest.mark.parametrize(
@@ -49,8 +55,8 @@ def job(tmp_path: Path) -> Job:
 def test_an_interrupted_job_is_requeued(
     exit_code: int, outcome: str, lost_nodes: list[str] | None, signalled: bool, reason: str
 ) -> None:
-    facts = Facts(exit_code, outcome, request=SIGNAL * signalled, lost_nodes=lost_nodes or ())
-    assert decide(classify(facts), Restarts())[:3] == (REQUEUE, reason, 75)
+    ended = ending(exit_code, outcome, request=SIGNAL * signalled, lost_nodes=lost_nodes or ())
+    assert decide(ended, Restarts())[:3] == (REQUEUE, reason, 75)
 
 
 @pytest.mark.parametrize(
@@ -66,7 +72,7 @@ def test_an_interrupted_job_is_requeued(
 def test_a_job_ends_with_its_script(
     exit_code: int, outcome: str, reason: str, returned: int
 ) -> None:
-    assert decide(classify(Facts(exit_code, outcome)), Restarts())[:3] == (END, reason, returned)
+    assert decide(ending(exit_code, outcome), Restarts())[:3] == (END, reason, returned)
 
 
 @pytest.mark.parametrize(
@@ -88,7 +94,7 @@ def test_a_job_ends_with_its_script(
     ],
 )
 def test_restarts_have_limits(restarts: Restarts, action: str, reason: str) -> None:
-    assert decide(classify(Facts(1, lost_nodes=["n2"])), restarts)[:3] == (action, reason, 75)
+    assert decide(ending(1, lost_nodes=["n2"]), restarts)[:3] == (action, reason, 75)
 
 
 def test_nodes_are_checked_only_after_an_unexplained_end(job: Job) -> None:

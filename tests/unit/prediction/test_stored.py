@@ -21,7 +21,7 @@ from hpc_dl.checkpoint.storage.lock import Lock
 from hpc_dl.cli.run_status import progress
 from hpc_dl.core import retries
 from hpc_dl.errors import CheckpointError, DataError, Interrupted, MissingComponentError
-from hpc_dl.launch.restarts.diagnosis import Evidence
+from hpc_dl.launch.restarts.evidence import Evidence
 from hpc_dl.prediction import directory, journal, loop
 
 pytestmark = pytest.mark.system
