@@ -76,6 +76,9 @@ bench-elastic: horovod  ## work lost in a rank failure, against restarts and Hor
 bench-stopping: .venv/stamp-all  ## steps lost when Slurm stops a job, against signal handlers under sbatch (root)
 	$(PYTHON) benchmarks/stopping.py
 
+bench-spare-nodes: .venv/stamp-all  ## seconds from a node's death to the next step, with a spare and with a requeue (root)
+	$(PYTHON) benchmarks/spare_nodes.py
+
 bench-compress: .venv/stamp-all  ## throughput of the compression kernels
 	$(PYTHON) benchmarks/compress.py
 	$(PYTHON) benchmarks/compress.py --wire

@@ -18,8 +18,11 @@ def copy(source: Path, target: Path) -> None:
     shutil.copy(source, target)
 
 
-def build_image(folder: Path) -> Path:
-    """Build an image with a shell, Python, Open MPI and this package, without a registry."""
+def build_image(folder: Path, is_unpacked: bool = False) -> Path:
+    """Build an image with a shell, Python, Open MPI and this package, without a registry.
+
+    An unpacked image is a directory, which an ordinary user can run on a machine without FUSE.
+    """
     root = folder / "root"
     library = root / "usr/local/lib" / f"python{sysconfig.get_python_version()}"
     unused = shutil.ignore_patterns("site-packages", "test", "config-*", "idlelib", "*.opt-?.pyc")
@@ -47,7 +50,8 @@ def build_image(folder: Path) -> Path:
     (root / "etc").mkdir(exist_ok=True)
     for name in ("passwd", "group"):
         (root / "etc" / name).touch()
-    build = ["apptainer", "build", "--mksquashfs-args=-noD -noF", folder / "train.sif", root]
+    form = "--sandbox" if is_unpacked else "--mksquashfs-args=-noD -noF"
+    build = ["apptainer", "build", form, folder / "train.sif", root]
     subprocess.run(build, check=True, capture_output=True, timeout=TIMEOUT)
     shutil.rmtree(root)
     return folder / "train.sif"

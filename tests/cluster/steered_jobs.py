@@ -7,7 +7,8 @@ import shutil
 import sys
 import sysconfig
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -27,6 +28,21 @@ export MASTER_PORT=$((20000 + 10 * SLURM_JOB_ID + ${{SLURM_RESTART_COUNT:-0}}))
 export OMP_NUM_THREADS=1 GLOO_SOCKET_IFNAME=eth0 OMPI_MCA_mpi_yield_when_idle=1
 export SLURM_MPI_TYPE=pmix  # as a site's MPI module sets it
 """
+
+
+@contextmanager
+def dead(cluster: Cluster, node: str, is_silent: bool = True) -> Iterator[None]:
+    """Kill a node for a while. Unless it falls silent, its kernel resets all of its connections."""
+    network = cluster.hosts.network(cluster.nodes.index(node))
+    link = ("nsenter", f"--net={network}", "ip", "link", "set", "eth0")
+    if is_silent:
+        cluster.run([*link, "down"], check=True)
+    cluster.power_off(node)
+    try:
+        yield
+    finally:
+        cluster.run([*link, "up"], check=True)
+        cluster.power_on(node)
 
 
 class SteeredJob:
@@ -84,7 +100,7 @@ class SteeredJob:
 
     @property
     def log(self) -> str:
-        paths = sorted(x for x in self.folder.iterdir() if x.suffix in (".log", ".err", ".txt"))
+        paths = sorted(x for x in self.folder.iterdir() if x.suffix in (".log", ".out", ".txt"))
         return "".join(path.read_text(errors="replace") for path in paths)
 
     def events(self, kind: str) -> list[dict[str, Any]]:

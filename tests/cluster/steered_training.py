@@ -43,9 +43,11 @@ def main() -> None:
         for step in range(begin, STEPS):
             gradient = np.sin(state["weights"] * (world.rank() + 1) + step)
             state["weights"] += 0.01 * world.current().group.comm.allreduce(gradient)
+            pause = 0 if (HERE / "hurry").exists() else 1
+            if pause:
+                note("stepped", step=step, begin=begin)
             checkpoint.step(step + 1)
             if step == begin:
-                note("stepped")
                 checkpoint.save(step + 1)
                 note("saved", begin=begin, nodes=nodes)
             if is_ordered("hang", rank=1):
@@ -54,8 +56,7 @@ def main() -> None:
                 raise RuntimeError("CUDA error: uncorrectable ECC error encountered")
             if is_ordered("bug", rank=1):
                 raise ValueError("a bug in the script")
-            if not (HERE / "hurry").exists():
-                time.sleep(1)
+            time.sleep(pause)
     note("finished", weights=hashlib.sha256(state["weights"].tobytes()).hexdigest())
 
 

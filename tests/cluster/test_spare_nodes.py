@@ -1,12 +1,10 @@
 """``hpc-dl supervise --spare-nodes`` replaces a failed node within the allocation."""
 
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 from slurm_cluster import Cluster
-from steered_jobs import SteeredJob
+from steered_jobs import SteeredJob, dead
 
 pytestmark = [pytest.mark.system, pytest.mark.needs("slurm")]
 
@@ -20,15 +18,6 @@ def weights(_cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> str:
     """Return the weights of an uninterrupted job without spares."""
     folder = tmp_path_factory.mktemp("spares") / "control"
     return SteeredJob(_cluster, folder, "srun python train.py").finish()
-
-
-@contextmanager
-def dead(cluster: Cluster, node: str) -> Iterator[None]:
-    cluster.power_off(node)
-    try:
-        yield
-    finally:
-        cluster.power_on(node)
 
 
 def test_a_spare_replaces_a_node_that_slurm_has_marked_down(
@@ -71,7 +60,7 @@ def test_a_spare_replaces_a_dead_node_and_the_next_death_requeues(
     with dead(cluster, job.wait_for_start(1)[1]):
         spare = job.wait_for_start(2)[1]
         assert job.shown("Restarts") == "0"
-    with dead(cluster, spare):
+    with dead(cluster, spare, is_silent=False):
         job.wait_for_start(3)
         assert job.shown("Restarts") == "1"
         assert job.finish() == weights

@@ -15,6 +15,7 @@ from waiting import wait_until
 from hpc_dl.checkpoint.storage.lock import RESERVE, Lock, Owner
 from hpc_dl.checkpoint.store import Store
 from hpc_dl.errors import CheckpointError
+from hpc_dl.health import probe
 
 #: An owner that no process here can look up.
 ELSEWHERE = Owner.this("77")._replace(host="node9", machine="another", token="theirs")
@@ -62,8 +63,10 @@ def test_an_old_heartbeat_of_another_host_is_not_waited_for(tmp_path: Path) -> N
 def test_a_recent_heartbeat_of_another_host_is_waited_for(tmp_path: Path) -> None:
     leave(tmp_path, ELSEWHERE)
     start = time.monotonic()
+    events = probe._events
     with Lock(tmp_path, lease=0.5):
         assert time.monotonic() - start >= 0.5
+    assert probe._events > events  # The wait is no hang.
 
 
 def test_a_heartbeat_of_another_host_keeps_the_lock(tmp_path: Path) -> None:

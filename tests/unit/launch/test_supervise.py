@@ -116,8 +116,10 @@ def test_without_exec_no_signal_is_advised(script, may_requeue):
     assert ("remove it" in advice) == bool(script)
 
 
-def test_a_signal_that_the_shell_traps_is_left_alone():
+def test_a_signal_is_refused_unless_the_shell_traps_it():
     job = replace(job_with("#SBATCH --signal=B:USR1@300"), receives_signals=False)
+    with pytest.raises(OptionError, match="would kill the shell"):
+        check_job(job)
     assert "remove it" not in "".join(check_job(replace(job, shell_survives={signal.SIGUSR1})))
 
 
