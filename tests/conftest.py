@@ -28,6 +28,11 @@ os.environ.setdefault("OMPI_MCA_mpi_yield_when_idle", "1")
 # The threads of OpenMP and BLAS spin as well: on busy cores, two take ten times as long as one.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
+# Jobs would otherwise create their key file in the home directory. All sessions share this one.
+_key_file = Path(__file__).parents[1] / "build" / "test-key"
+_key_file.parent.mkdir(exist_ok=True)
+os.environ["HPC_DL_SECRET_FILE"] = str(_key_file)
+
 # A file there gives the simulated accelerator to the programs that ask for it.
 _path = [str(Path(simulator.__file__).with_name("startup")), os.environ.get("PYTHONPATH")]
 os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, _path))

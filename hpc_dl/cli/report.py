@@ -59,9 +59,10 @@ from hpc_dl.launch.slurm.jobs import duration
 from hpc_dl.launch.slurm.record import write_private
 from hpc_dl.launch.slurm.settings import Settings
 from hpc_dl.observe import step_times
+from hpc_dl.observe.columns import Columns, read_columns
 from hpc_dl.observe.divergence import describe_divergence, read_rollbacks
 from hpc_dl.observe.heartbeat import Heartbeat, read_heartbeats
-from hpc_dl.observe.metrics import is_number, read_intact
+from hpc_dl.observe.metrics import is_number
 from hpc_dl.observe.provenance import Start, read_starts
 from hpc_dl.observe.run_directory import METRICS, SUMMARY
 from hpc_dl.observe.step_times import Line
@@ -210,7 +211,7 @@ def read_page(run: Path) -> Page:
     """Collect the content of the page. Missing or corrupt files are skipped."""
     notes: list[str] = []
     summary = _read_json(run / SUMMARY, notes)
-    records = _read_records(run / METRICS, notes)
+    columns = _read_columns(run / METRICS, notes)
     submitted = _read_submission(run, notes)
     beats, starts, lines = read_heartbeats(run), read_starts(run), step_times.read(run)
     runs_now = is_running(run) or bool(running_launcher(run))
@@ -223,9 +224,9 @@ def read_page(run: Path) -> Page:
         first = shlex.quote(str(run / next(iter(tasks))))
         notes.append(f"For the charts of one task, run: hpc-dl report {first}")
     options = _read_json(run / "options.json", notes)
-    charts = [_explain(chart, options) for chart in draw_charts(records)]
+    charts = [_explain(chart, options) for chart in draw_charts(columns)]
     charted = {name for chart in charts for name in chart.metrics}
-    others = [(name, text) for name, text in last_values(records).items() if name not in charted]
+    others = [(name, text) for name, text in last_values(columns).items() if name not in charted]
     if others and len(charts) >= MOST_CHARTS:
         notes.append(f"Charts after the first {MOST_CHARTS} are left out; see Other metrics.")
     tables = {
@@ -237,7 +238,7 @@ def read_page(run: Path) -> Page:
     }
     goodput = read_goodput(run)
     speed = [] if goodput is None else speed_rows(run, goodput)
-    facts = dict(_facts(summary, records, beats, starts))
+    facts = dict(_facts(summary, columns, beats, starts))
     facts |= {name: text for name, text in speed if name not in facts}
     if "throughput" in facts:
         facts.pop("latest throughput", None)
@@ -296,14 +297,14 @@ def _read_json(path: Path, notes: list[str]) -> dict[str, Any]:
     return {}
 
 
-def _read_records(path: Path, notes: list[str]) -> list[dict[str, Any]]:
+def _read_columns(path: Path, notes: list[str]) -> Columns:
     try:
-        records, damage = read_intact(path) if path.exists() else ([], "")
+        columns = read_columns(path)
     except DataError as error:
         notes.append(f"The metrics could not be read: {error}.")
-        return []
-    notes += [f"{damage}."] if damage else []
-    return records
+        return Columns()
+    notes += [f"{problem}." for problem in columns.problems]
+    return columns
 
 
 def _read_submission(run: Path, notes: list[str]) -> record.Record | None:
@@ -415,15 +416,14 @@ def _checkpoints(run: Path) -> TableRows:
 
 def _facts(
     summary: Mapping[str, Any],
-    records: Sequence[Mapping[str, Any]],
+    columns: Columns,
     beats: Sequence[Heartbeat],
     starts: Sequence[Start],
 ) -> TableRows:
     """Return the headline figures for the top of the page."""
-    latest = {name: value for one in records for name, value in one.items() if value is not None}
-    latest |= summary
+    latest: dict[str, Any] = {**columns.last, **summary}
     results = {name: shorten(value) for name, value in summary.items() if is_number(value)}
-    results = last_values(records) | results
+    results = last_values(columns) | results
     rows = [(readable(name), text) for name, text in results.items() if _RESULT.fullmatch(name)]
     for name in ("images", "tokens", "steps"):
         if is_number(latest.get(f"{name}_per_second")):

@@ -12,12 +12,13 @@ import resource
 
 #: The parameters of glibc's ``mallopt``.
 _M_TRIM_THRESHOLD = -1
-_M_TOP_PAD = -2
 _M_MMAP_THRESHOLD = -3
 #: The highest mmap threshold that glibc's own tuning reaches. Its trim threshold is twice that.
 _MMAP_BYTES = 32 << 20
-#: The most free memory to keep. ``mallopt`` takes a C int.
+#: The most free memory to keep.
 _MAX_KEPT_BYTES = 1 << 30
+#: ``mallopt`` takes a C int.
+_MAX_INT = 2**31 - 1
 #: The variables that set those parameters, or otherwise end glibc's own tuning.
 _VARIABLES = (
     "MALLOC_TRIM_THRESHOLD_",
@@ -42,11 +43,12 @@ def keep_free_heap(nbytes: int) -> None:
     if _is_configured() or _has_address_limit():
         return
     libc = ctypes.CDLL(None)
-    # Any setting ends glibc's own tuning, so both thresholds get their highest tuned values.
+    # Any setting ends glibc's own tuning, so this threshold gets its highest tuned value.
     if not libc.mallopt(_M_MMAP_THRESHOLD, _MMAP_BYTES):
         return
-    libc.mallopt(_M_TRIM_THRESHOLD, 2 * _MMAP_BYTES)
-    libc.mallopt(_M_TOP_PAD, nbytes)
+    # M_TOP_PAD would keep memory too, but from 64 MiB on, no thread's heap is ever unmapped. The
+    # threshold has room for the gradients and as much again, because a trim returns everything.
+    libc.mallopt(_M_TRIM_THRESHOLD, min(2 * nbytes + 2 * _MMAP_BYTES, _MAX_INT))
     _kept_bytes = nbytes
 
 

@@ -27,8 +27,9 @@ T = TypeVar("T")
 Line = TypeVar("Line", str, bytes)
 Fields = TypeVar("Fields", bound=NamedTuple)
 
-#: The number of bytes at the end of a log that `read_tails` reads first.
+#: The number of bytes at the end of a log that `read_tails` reads first, and at most.
 _TAIL_BYTES = 1 << 16
+_MAX_TAIL_BYTES = 1 << 22
 
 
 def append_line(path: Path, line: str, *, mode: int = 0o666, durable: bool = False) -> None:
@@ -71,7 +72,10 @@ def read_log(path: Path, parse: Callable[[bytes], T]) -> List[T]:
 
 
 def read_tails(path: Path, parse: Callable[[bytes], T]) -> Iterator[Tuple[List[T], bool]]:
-    """Yield the parsed lines of ever longer tails of a log, and whether each is the whole log."""
+    """Yield the parsed lines of ever longer tails of a log, and whether each is the whole log.
+
+    The last tail of a very long log is not the whole, so that memory stays bounded.
+    """
     with suppress(OSError), path.open("rb") as file:
         size = file.seek(0, os.SEEK_END)
         length = _TAIL_BYTES
@@ -80,7 +84,7 @@ def read_tails(path: Path, parse: Callable[[bytes], T]) -> Iterator[Tuple[List[T
             lines = file.read(size - start).splitlines()
             whole_lines = lines[1:] if start else lines
             yield parse_lines(whole_lines, parse), start == 0
-            if start == 0:
+            if start == 0 or length >= _MAX_TAIL_BYTES:
                 return
             length *= 8
 

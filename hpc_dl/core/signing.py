@@ -137,6 +137,7 @@ def loads(
             raise HpcDlError(
                 "an object from another process is not signed with this job's key, so it was not "
                 "unpickled: it is corrupt, or comes from another job. Start the job again; if this "
-                "recurs, check that all ranks get the same variables and key file"
+                "recurs, give all ranks the same variables and key file. If the nodes do not share "
+                "a home, name that file in HPC_DL_SECRET_FILE, or set it to none for no key"
             )
     return load(data)

@@ -79,6 +79,12 @@ def has_backend_call(files: Iterable[str]) -> bool:
     return any(file.startswith(inside) for file in files)
 
 
+def is_synchronize(frame: Frame) -> bool:
+    """Return whether a frame is torch's ``synchronize`` of a GPU, a stream or an event."""
+    modules = ("/torch/cuda/", "/torch/xpu/", "/torch/accelerator/")
+    return frame.function == "synchronize" and any(part in frame.file for part in modules)
+
+
 def waits_for_loader(stack: Sequence[Frame]) -> bool:
     """Return whether a thread is waiting for the worker processes of a ``DataLoader``."""
     return any(f.function == "_get_data" and f.file.endswith("/dataloader.py") for f in stack)

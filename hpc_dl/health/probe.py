@@ -8,13 +8,14 @@ monitor just that.
 import _thread
 import atexit
 import json
+import math
 import os
 import signal
 import socket
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from types import FrameType
 from typing import Any
@@ -31,7 +32,7 @@ from hpc_dl.health.instrumentation import (
     other_frames,
 )
 from hpc_dl.health.memory_usage import device_memory
-from hpc_dl.health.settings import ABANDON_TICKS, DUMP_SIGNAL, RUN_SAMPLE, TICK
+from hpc_dl.health.settings import ABANDON_TICKS, DUMP_SIGNAL, RUN_SAMPLE, TICK, hang_timeout
 from hpc_dl.health.threads import start_hidden
 
 
@@ -54,6 +55,8 @@ is_active = False
 threads_spin = False
 
 _events = 0
+#: The fewest ticks for which a script stands still before its GPU is queried.
+_MIN_STILL_TICKS = 3
 
 
 def progress() -> None:
@@ -73,6 +76,46 @@ def user_line() -> str:
     main = current_frames().get(threading.main_thread().ident or 0)
     found = frames.user_frame([_describe(frame) for frame in frame_chain(main)])
     return found.place if found else "an unknown line"
+
+
+class GpuWait:
+    """Tells a wait for a GPU from computation, although CUDA spins while it waits.
+
+    The proof is an event on the default stream that has not completed a tick later. CUDA forbids
+    such a query while another thread captures a graph. So the GPU is left alone until the script
+    has stood still for a tenth of the hang timeout, and always in a job without one.
+
+    Args:
+        timeout: The hang timeout in seconds, or 0 for none.
+    """
+
+    def __init__(self, timeout: float) -> None:
+        self._patience = max(_MIN_STILL_TICKS, timeout / TICK / 10) if timeout else math.inf
+        self._ticks = 0
+        self._events: list[Any] = []
+
+    def reset(self) -> None:
+        """Record that the script has moved on."""
+        self._ticks = 0
+
+    def is_waiting(self, module: Any, devices: Iterable[int]) -> bool:
+        """Return whether the GPUs still have the work of the last tick at which the script stood.
+
+        Args:
+            module: ``torch.cuda`` or ``torch.xpu``.
+            devices: The devices on which this process has a context.
+        """
+        self._ticks += 1
+        if self._ticks < self._patience:
+            return False
+        try:
+            if not all(event.query() for event in self._events):
+                return True
+            # The current stream is per thread, so on this one it is the default stream.
+            self._events = [module.current_stream(device).record_event() for device in devices]
+        except RuntimeError:  # The script gets the same error at its next call.
+            self._events = []
+        return False
 
 
 class Probe:
@@ -97,6 +140,8 @@ class Probe:
         self._count = 0
         self._position = 0
         self._was_waiting = False
+        self._allocations: dict[int, int] = {}
+        self._gpu = GpuWait(hang_timeout(os.environ))
         # If this fails, the link must be freed: an open but silent one looks like a held GIL.
         start_hidden(self._run, DUMP_SIGNAL)
         is_active = True
@@ -177,6 +222,7 @@ class Probe:
             message["waits"] = waits
         else:
             self._was_waiting = False
+            self._gpu.reset()
         self._count = count
         message["count"] = count
         return message
@@ -187,11 +233,16 @@ class Probe:
         accelerator, allocations = _accelerator()
         if accelerator and not sample["in_flight"]:
             sample["in_flight"] = collectives.is_in_flight(not sample["moved"])
+        if sample["moved"] or allocations != self._allocations:
+            self._gpu.reset()
+        elif accelerator and not (sample["in_flight"] or sample["waits_for_gpu"]):
+            sample["waits_for_gpu"] = self._gpu.is_waiting(accelerator, allocations)
+        self._allocations = allocations
         return {
             **sample,
             "cpu": time.clock_gettime(self._main_clock),
             "threads_spin": threads_spin or "horovod.common.basics" in sys.modules,
-            "allocations": allocations,
+            "allocations": sum(allocations.values()),
             "usage": processes.usage(f"self/task/{self._process}")[0],
         }
 
@@ -220,7 +271,10 @@ class Probe:
         self._was_waiting = waiting
         if stack and "/tensorflow/" in stack[0].file:  # It has no hook for the steps of a graph.
             called_again |= is_first_sight(chain[0])
+        # One long call of `synchronize` needs no further proof, whichever stream it waits for.
+        synchronizes = bool(stack) and frames.is_synchronize(stack[0])
         return {
+            "waits_for_gpu": synchronizes and not is_first_sight(chain[0]),
             "moved": moved,
             "waiting": waiting,
             "called_again": called_again,
@@ -251,19 +305,19 @@ def _describe(frame: FrameType) -> Frame:
     return Frame(frame.f_code.co_filename, frame.f_lineno or 0, frame.f_code.co_name)
 
 
-def _accelerator() -> tuple[bool, int]:
-    """Return whether torch uses an accelerator, and how often it has allocated memory there."""
+def _accelerator() -> tuple[Any, dict[int, int]]:
+    """Return torch's module of the accelerator in use, and the allocations on each used device."""
     for name in ("torch.cuda", "torch.xpu"):
         module: Any = sys.modules.get(name)
         if getattr(module, "_initialized", False):
             try:
                 # The current device is per thread, and asking for it could create a context.
-                devices = range(module.device_count())
-                found = [module.memory_stats_as_nested_dict(device) for device in devices]
-                return True, sum(one["allocation"]["all"]["allocated"] for one in found if one)
+                found = map(module.memory_stats_as_nested_dict, range(module.device_count()))
+                counts = [one["allocation"]["all"]["allocated"] if one else 0 for one in found]
             except (AttributeError, KeyError, RuntimeError):
-                return True, 0
-    return False, 0
+                return module, {}
+            return module, {device: count for device, count in enumerate(counts) if count}
+    return None, {}
 
 
 def _membership() -> dict[str, Any]:

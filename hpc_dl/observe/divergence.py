@@ -202,6 +202,7 @@ def describe_divergence(run: Path) -> str:
     """
     if (divergence := read_divergence(run)) is not None:
         return str(divergence)
+    reason = ""
     for lines, is_whole in read_tails(run / METRICS, bytes):
         text = b"".join(lines)
         if not any(word in text for word in _NON_FINITE_WORDS):  # Parsing takes far longer.
@@ -210,10 +211,12 @@ def describe_divergence(run: Path) -> str:
         if found is None:
             break
         name, record, follows_finite = found
+        where = ", ".join(f"{key} {record[key]}" for key in ("epoch", "step") if key in record)
+        became = f"{name} became {non_finite(record)[name]}"
         if follows_finite or is_whole:
-            where = ", ".join(f"{key} {record[key]}" for key in ("epoch", "step") if key in record)
-            return f"{name} became {non_finite(record)[name]}" + (f" at {where}" if where else "")
-    return ""
+            return f"{became} at {where}" if where else became
+        reason = f"{became} by {where}" if where else became
+    return reason
 
 
 def _first_of_last_non_finite(records: Sequence[Record]) -> tuple[str, Record, bool] | None:

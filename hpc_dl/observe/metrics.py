@@ -6,14 +6,17 @@ import logging
 import math
 import os
 import sys
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from array import array
+from bisect import bisect_right
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from io import FileIO
-from itertools import islice
+from itertools import chain, islice
 from pathlib import Path
-from typing import Any, Self, TypeGuard
+from typing import Any, NamedTuple, Self, TypeGuard
 
 import numpy as np
+from numpy.typing import NDArray
 
 from hpc_dl.core.files import replace_file
 from hpc_dl.core.retries import retry, without_waiting
@@ -25,6 +28,12 @@ log = logging.getLogger("hpc_dl")
 
 #: Keys that the recorder adds to a script's metrics.
 _RECORD_KEYS = {"epoch", "step", "seconds", "steps_per_second", "non_finite"}
+#: The file is decoded in batches of this size. A longer line than the maximum counts as damaged.
+_BATCH_BYTES = 1 << 18
+_MAX_LINE_BYTES = 1 << 23
+#: These limits bound the memory of `StoredRecords`.
+_MAX_RECORDS = 20_000_000
+_MAX_NAMES = 100_000
 
 
 class MetricsWriter:
@@ -98,6 +107,21 @@ class MetricsWriter:
 
         self._use(truncate)
         for record in records[kept[0] :]:
+            self.write(record)
+
+    def keep(self, stored: "StoredRecords", count: int, later: Sequence[Mapping[str, Any]]) -> None:
+        """Keep the first ``count`` records of the file, followed by ``later``."""
+        if stored.damage:  # Truncating at the damage would lose later records if the disk is full.
+            replace_file(self.path, map(_encode, chain(islice(stored, count), later)))
+            self._drop_file()
+            return
+        size = stored.offset(count)
+
+        def truncate(file: FileIO) -> None:
+            file.truncate(size)
+
+        self._use(truncate)
+        for record in later:
             self.write(record)
 
     def close(self) -> None:
@@ -188,22 +212,198 @@ def read_metrics(path: str | os.PathLike[str]) -> list[dict[str, Any]]:
 
 def read_intact(path: Path) -> tuple[list[dict[str, Any]], str]:
     """Like `read_metrics`, but also return the warning, if any, instead of logging it."""
+    reader = _BatchReader(path)
+    return [record for batch in reader for record in batch.records], reader.damage
+
+
+class _Batch(NamedTuple):
+    offset: int
+    size: int
+    records: list[dict[str, Any]]
+
+
+class _BatchReader:
+    """Streams the intact records of a file. Iterating raises ``DataError`` if it is unreadable."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._lines = 0
+        self._skipped = 0
+        self._first_problem = ""
+
+    @property
+    def damage(self) -> str:
+        """A warning about the lines that were skipped so far, or an empty string."""
+        skipped = plural(self._skipped, "damaged line")
+        return self._first_problem and f"{self._path}, {self._first_problem}; skipping {skipped}"
+
+    def __iter__(self) -> Iterator[_Batch]:
+        offset = 0
+        while True:
+            data = _read(self._path, offset, _BATCH_BYTES)
+            is_last = len(data) < _BATCH_BYTES
+            size = data.rfind(b"\n") + 1
+            if not size and not is_last:
+                size = self._length_of_line(offset)
+                data = _read(self._path, offset, size) if size <= _MAX_LINE_BYTES else b""
+                is_last = size <= _MAX_LINE_BYTES and not data.endswith(b"\n")
+                if is_last:
+                    return
+            if size > _MAX_LINE_BYTES:
+                self._skip(1, f"the line has {size:,} bytes")
+                self._lines += 1
+            elif size:
+                yield _Batch(offset, size, self.decode(data[:size]))
+            if is_last:
+                return
+            offset += size
+
+    def _length_of_line(self, offset: int) -> int:
+        length = 0
+        while data := _read(self._path, offset + length, _MAX_LINE_BYTES):
+            if end := data.find(b"\n") + 1:
+                return length + end
+            length += len(data)
+        return length
+
+    def decode(self, data: bytes) -> list[dict[str, Any]]:
+        """Return the records in the next complete lines."""
+        count = data.count(b"\n")
+        with suppress(ValueError, RecursionError):  # One call takes a third of the time.
+            whole: list[Any] = json.loads(b"[%s]" % data[:-1].replace(b"\n", b","))
+            if len(whole) == count and set(map(type, whole)) <= {dict}:
+                self._lines += count
+                return whole
+        records = []
+        for number, found in enumerate(map(_decode, data.split(b"\n")[:-1]), 1):
+            if isinstance(found, str):
+                self._skip(number, found)
+            else:
+                records.append(found)
+        self._lines += count
+        return records
+
+    def _skip(self, number: int, problem: str) -> None:
+        self._first_problem = self._first_problem or f"line {self._lines + number}: {problem}"
+        self._skipped += 1
+
+
+def _read(path: Path, offset: int, size: int) -> bytes:
+    def attempt() -> bytes:
+        with open(path, "rb") as file:
+            file.seek(offset)
+            return file.read(size)
+
     try:
         with without_waiting():
-            lines = retry(path.read_bytes, path).split(b"\n")[:-1]
+            return retry(attempt, path)
     except OSError as error:
         raise DataError(f"{path}: cannot be read ({error.strerror})") from error
-    with suppress(ValueError, RecursionError):  # One call of the parser takes a third of the time.
-        whole = json.loads(b"[" + b",".join(lines) + b"]")
-        if len(whole) == len(lines) and set(map(type, whole)) <= {dict}:
-            return whole, ""
-    decoded = list(map(_decode, lines))
-    records = [record for record in decoded if isinstance(record, dict)]
-    for number, problem in enumerate(decoded, 1):
-        if isinstance(problem, str):
-            skipped = plural(len(lines) - len(records), "damaged line")
-            return records, f"{path}, line {number}: {problem}; skipping {skipped}"
-    return records, ""
+
+
+class StoredRecords:
+    """The intact records of a metrics file, of which only the steps and one batch are in memory.
+
+    Args:
+        path: The file. If it does not exist, there are no records.
+        visit: Is called with each batch of records, oldest first.
+
+    Raises:
+        DataError: The file cannot be read, or is too large. Reading a record may raise it too.
+    """
+
+    def __init__(
+        self, path: Path, visit: Callable[[list[dict[str, Any]]], object] | None = None
+    ) -> None:
+        self._path = path
+        self._latest: dict[str, Any] = {}
+        #: The number of the first record of each batch, and its offset and size in the file.
+        self._firsts: list[int] = []
+        self._places: list[tuple[int, int]] = []
+        self._cached = _Batch(0, 0, [])
+        self._count = 0
+        reader = _BatchReader(self._path)
+        steps = array("d")
+        self.has_one_count = True
+        """Whether every record has a step, and the steps never decrease."""
+        try:
+            for batch in reader:
+                self._add(batch, steps)
+                if visit is not None:
+                    visit(batch.records)
+        except DataError as error:
+            if self._count or not isinstance(error.__cause__, FileNotFoundError):
+                raise
+        self.damage = reader.damage
+        """A warning about the lines that are skipped, or an empty string."""
+        if not self.has_one_count:
+            steps = array("d", _count_steps(self))
+        self.steps: NDArray[np.float64] = np.frombuffer(steps, np.float64)
+        """The `training_steps` of the records."""
+
+    def _add(self, batch: _Batch, steps: "array[float]") -> None:
+        if not batch.records:
+            return
+        self._firsts.append(self._count)
+        self._places.append((batch.offset, batch.size))
+        self._cached = batch
+        self._count += len(batch.records)
+        for record in batch.records:
+            self._latest.update(record)
+        if self._count > _MAX_RECORDS or len(self._latest) > _MAX_NAMES:
+            raise DataError(
+                f"{self._path}: is too large, with over {_MAX_RECORDS:,} records or "
+                f"{_MAX_NAMES:,} metrics"
+            )
+        if self.has_one_count:
+            given: list[Any] = [record.get("step") for record in batch.records]
+            least = steps[-1] if steps else 0
+            self.has_one_count = _is_one_count(given) and least <= given[0] <= given[-1] < 2**53
+            if self.has_one_count:
+                steps.fromlist(given)
+
+    def __len__(self) -> int:
+        return self._count
+
+    def __iter__(self) -> Iterator[dict[str, Any]]:
+        for number in range(len(self._places)):
+            yield from self._batch(number).records
+
+    def __getitem__(self, number: int) -> dict[str, Any]:
+        batch = bisect_right(self._firsts, number) - 1
+        return self._batch(batch).records[number - self._firsts[batch]]
+
+    def _batch(self, number: int) -> _Batch:
+        offset, size = self._places[number]
+        if self._cached.offset != offset:
+            records = _BatchReader(self._path).decode(_read(self._path, offset, size))
+            end = self._firsts[number + 1] if number + 1 < len(self._firsts) else self._count
+            if len(records) != end - self._firsts[number]:
+                raise DataError(f"{self._path}: has changed while it was read")
+            self._cached = _Batch(offset, size, records)
+        return self._cached
+
+    def offset(self, number: int) -> int:
+        """Return the size of the first ``number`` records of an undamaged file, in bytes."""
+        if number == self._count:
+            return sum(self._places[-1]) if self._places else 0
+        batch = bisect_right(self._firsts, number) - 1
+        offset, size = self._places[batch]
+        lines = _read(self._path, offset, size).split(b"\n")[: number - self._firsts[batch]]
+        return offset + sum(map(len, lines)) + len(lines)
+
+    def latest(self, count: int) -> dict[str, Any]:
+        """Return the last value of each key within the first ``count`` records."""
+        stale = {name for number in range(count, self._count) for name in self[number]}
+        found = {name: value for name, value in self._latest.items() if name not in stale}
+        for number in reversed(range(count)):
+            if not stale:
+                break
+            record = self[number]
+            for name in stale & record.keys():
+                found[name] = record[name]
+                stale.remove(name)
+        return {name: found[name] for name in self._latest if name in found}
 
 
 def is_number(value: object) -> TypeGuard[float]:
@@ -222,9 +422,14 @@ def training_steps(records: Sequence[Mapping[str, Any]]) -> list[int]:
     [50, 50, 51]
     """
     given: list[Any] = [record.get("step") for record in records]
-    if set(map(type, given)) == {int} and given == sorted(given):  # There is only one count.
-        return given
-    steps: list[int] = []
+    return given if _is_one_count(given) else list(_count_steps(records))
+
+
+def _is_one_count(steps: list[Any]) -> bool:
+    return set(map(type, steps)) == {int} and steps == sorted(steps)
+
+
+def _count_steps(records: Iterable[Mapping[str, Any]]) -> Iterator[int]:
     current = 0
     epoch = None
     last: dict[frozenset[str], int] = {}
@@ -237,8 +442,7 @@ def training_steps(records: Sequence[Mapping[str, Any]]) -> list[int]:
                 last.clear()
             current, epoch = step, record.get("epoch")
         last[names] = step
-        steps.append(current)
-    return steps
+        yield current
 
 
 def steps_over_epochs(steps: Iterable[int]) -> list[int]:

@@ -14,7 +14,7 @@ from typing import Any
 
 from hpc_dl.core.step_clock import clock
 from hpc_dl.errors import DataError
-from hpc_dl.observe.metrics import MetricsWriter, read_metrics, to_json, write_summary
+from hpc_dl.observe.metrics import MetricsWriter, StoredRecords, to_json, write_summary
 from hpc_dl.observe.run_directory import METRICS, SUMMARY
 from hpc_dl.observe.trackers import Trackers
 from hpc_dl.observe.write_queue import write_queue
@@ -37,15 +37,21 @@ class RunRecorder:
         """Open the metrics file, and create it if necessary. Disk errors are only logged."""
         self._change(lambda _: None, "the next record tries again")
 
-    def read(self) -> list[dict[str, Any]] | None:
-        """Return the records of this and earlier starts, or None if the file cannot be read."""
-        try:
-            return read_metrics(self.folder / METRICS)
-        except DataError as error:
-            if isinstance(error.__cause__, FileNotFoundError):
-                return []
-            log.warning("%s; the records of repeated steps stay in it", error)
-            return None
+    def read(self) -> StoredRecords:
+        """Return the records of this and earlier starts, and warn of damaged lines.
+
+        Raises:
+            DataError: The file cannot be read, or is too large.
+        """
+        write_queue.flush()
+        stored = StoredRecords(self.folder / METRICS)
+        if stored.damage:
+            log.warning("%s", stored.damage)
+        return stored
+
+    def keep(self, stored: StoredRecords, count: int, later: Sequence[Record]) -> None:
+        """Keep the first ``count`` of the records that `read` has returned, and then ``later``."""
+        self._change(lambda file: file.keep(stored, count, later), "it may repeat or lack records")
 
     def rewind(self, records: Sequence[Record], unchanged: int) -> None:
         """Make ``records`` the contents of the metrics file; see `MetricsWriter.rewind`."""

@@ -7,18 +7,17 @@ import time
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from types import MappingProxyType
+from typing import Any, NamedTuple
+
+import numpy as np
 
 from hpc_dl.core.json_lines import parse_object
 from hpc_dl.core.retries import is_transient, retry, without_waiting
 from hpc_dl.errors import DataError, OptionError
 from hpc_dl.observe.divergence import NON_FINITE, describe_divergence, mark_non_finite, non_finite
 from hpc_dl.observe.heartbeat import QueuedHeartbeatWriter, RunPositionWriter
-from hpc_dl.observe.metrics import (
-    steps_over_epochs,
-    to_json,
-    training_steps,
-)
+from hpc_dl.observe.metrics import StoredRecords, is_number, steps_over_epochs, to_json
 from hpc_dl.observe.progress import StepProgress, make_console
 from hpc_dl.observe.provenance import record_start, versions
 from hpc_dl.observe.recorder import Record, RunRecorder, make_summary
@@ -295,21 +294,17 @@ class ReportRecorder:
 
     def _resume(self, names: Sequence[str], step: int | None, epoch: int | None) -> int:
         """Open the metrics file, continuing any earlier start, and return the current step."""
-        found = self._recorder.read()
-        records = found or []
-        if step is None:
-            step = training_steps(records)[-1] + 1 if records else 1
-        position = step
-        if epoch is None and (reached := _step_of_own_count(records, names, step)) is not None:
-            position = self._step = reached
         summary = self.folder / SUMMARY
         is_complete = False
         with suppress(OSError, ValueError, TypeError), without_waiting():
             if is_complete := retry(summary.exists, summary):
                 self._former_summary = parse_object(summary.read_bytes())
-        kept = _keep_before(records, names, position, epoch, is_complete)
+        past = self._look_back(names, step, epoch, is_complete, is_first=True)
+        step = past.step
+        if past.own_step is not None:
+            self._step = past.own_step
         if is_complete:
-            if found is not None and not kept:
+            if past.stored is not None and past.last is None:
                 raise OptionError(
                     f"{self.folder} holds a completed run, but this one starts from the "
                     "beginning; pass a different --run-dir"
@@ -317,14 +312,15 @@ class ReportRecorder:
             with suppress(OSError), without_waiting():  # The end of this start replaces it anyway.
                 retry(summary.unlink, summary)
         if epoch is None:
-            self._epoch = _epoch_after(records, kept, position)
-        if found is not None:
-            self._drop(records, kept, position)
-        for record in kept:  # This start may not report these metrics again.
-            self._latest |= {name: x for name, x in record.items() if name not in _NOT_METRICS}
-        if kept:  # A replacement for rank 0 was already running during part of the recorded time.
+            self._epoch = past.epoch
+        self._drop(past)
+        # This start may not report these metrics again.
+        self._latest |= {name: x for name, x in past.latest.items() if name not in _NOT_METRICS}
+        if past.last is not None:
+            # A replacement for rank 0 was already running during part of the recorded time.
             since = self._begin if self._is_start else time.monotonic()
-            self._begin = since - kept[-1].get("seconds", 0.0)
+            seconds = past.last.get("seconds")
+            self._begin = since - (seconds if is_number(seconds) else 0.0)
         self._epoch_begin = step
         if self._is_start:
             record_start(self.folder, self.ranks)
@@ -345,26 +341,39 @@ class ReportRecorder:
             self._epoch, self._epoch_begin, self._before = (self._epoch or 1) + 1, step, None
             self._begin_epoch(step)
             return
-        if (records := self._recorder.read()) is not None:
-            kept = _keep_before(records, names, step, epoch)
-            if epoch is None:
-                self._epoch = _epoch_after(records, kept, step)
-            self._drop(records, kept, step)
+        past = self._look_back(names, step, epoch)
+        if epoch is None and past.stored is not None:
+            self._epoch = past.epoch
+        self._drop(past)
         self._before = None
 
     def _begin_epoch(self, step: int) -> None:
         """Start an epoch at ``step``, and add the steps so far to those of earlier epochs."""
         self._earlier = steps_over_epochs([self._earlier + self._step, step])[-1] - step
 
-    def _drop(self, records: Sequence[Record], kept: Sequence[Record], step: int) -> None:
-        """Rewind the metrics file to the ``kept`` records, which precede ``step``."""
-        self._earlier = steps_over_epochs([*training_steps(kept), step])[-1] - step
-        if len(kept) < len(records):
-            log.info("dropping %d records of repeated steps", len(records) - len(kept))
-        unchanged = next(
-            (n for n, record in enumerate(kept) if record is not records[n]), len(kept)
-        )
-        self._recorder.rewind(kept, unchanged)
+    def _look_back(
+        self,
+        names: Sequence[str],
+        step: int | None,
+        epoch: int | None,
+        is_complete: bool = False,
+        is_first: bool = False,
+    ) -> "_Past":
+        """Read what precedes a report. A file that cannot be read only causes a warning."""
+        try:
+            return _find_past(self._recorder.read(), names, step, epoch, is_complete, is_first)
+        except DataError as error:
+            log.warning("%s; the records of repeated steps stay in it", error)
+            return _Past(None, 1 if step is None else step)
+
+    def _drop(self, past: "_Past") -> None:
+        """Rewind the metrics file to the records that precede a report."""
+        if past.stored is None:
+            return
+        self._earlier = past.earlier_steps
+        if dropped := len(past.stored) - past.count - len(past.same_step):
+            log.info("dropping %d records of repeated steps", dropped)
+        self._recorder.keep(past.stored, past.count, past.same_step)
 
     # --- Shutdown ---
 
@@ -423,35 +432,83 @@ def _numbers(values: Mapping[str, Any]) -> dict[str, float | None]:
     return found
 
 
-def _epoch_after(records: Sequence[Record], kept: Sequence[Record], step: int) -> int | None:
-    """Return the epoch of a report that names none, and that follows the ``kept`` records."""
-    if not kept:
-        return None
-    begins_count = training_steps(kept)[-1] > step
-    return (records if begins_count else kept)[-1].get("epoch")
+class _Past(NamedTuple):
+    """What the metrics file holds before a report."""
+
+    stored: StoredRecords | None
+    """All records, or None if they cannot be read."""
+    step: int
+    """The report's step."""
+    own_step: int | None = None
+    """Its training step, if its metrics have their own count."""
+    count: int = 0
+    """The number of records at the start of the file that precede it."""
+    same_step: Sequence[Record] = ()
+    """The later records that precede it too, because they hold other metrics of its step."""
+    last: Record | None = None
+    latest: Record = MappingProxyType({})
+    """The last value of each key."""
+    epoch: int | None = None
+    """Its epoch, if it names none."""
+    earlier_steps: int = 0
+    """The steps of earlier epochs, if the script restarts its count in each."""
 
 
-def _step_of_own_count(
-    records: Sequence[dict[str, Any]], names: Sequence[str], count: int
-) -> int | None:
+def _find_past(
+    stored: StoredRecords,
+    names: Sequence[str],
+    step: int | None,
+    epoch: int | None,
+    is_complete: bool,
+    is_first: bool,
+) -> _Past:
+    """Find the records that precede a report. ``is_first`` says that it begins this start."""
+    if step is None:
+        step = int(stored.steps[-1]) + 1 if len(stored) else 1
+    own_step = _step_of_own_count(stored, names, step) if is_first and epoch is None else None
+    position = step if own_step is None else own_step
+    count, numbers = _keep_before(stored, names, position, epoch, is_complete)
+    while numbers and numbers[0] == count:  # These need not be written again.
+        count = numbers.pop(0) + 1
+    if not count and not numbers:
+        return _Past(stored, step, own_step)
+    same_step = [stored[number] for number in numbers]
+    last = same_step[-1] if same_step else stored[count - 1]
+    latest = stored.latest(count) if is_first else {}
+    for record in same_step:
+        latest |= record
+    steps = stored.steps[:count]
+    begins_count = not same_step and steps[-1] > position
+    epoch = (stored[len(stored) - 1] if begins_count else last).get("epoch")
+    # Only the steps around a drop of the count add to the steps of earlier epochs.
+    drops = np.flatnonzero(steps[:-1] > steps[1:])
+    turns = [int(steps[number]) for drop in drops for number in (drop, drop + 1)]
+    earlier = steps_over_epochs([*turns, *map(int, steps[-1:]), position])[-1] - position
+    return _Past(stored, step, own_step, count, same_step, last, latest, epoch, earlier)
+
+
+def _step_of_own_count(stored: StoredRecords, names: Sequence[str], count: int) -> int | None:
     """Return the training step for a report of metrics with their own count, or else None."""
-    steps = training_steps(records)
-    own = [
-        (record["step"], step)
-        for record, step in zip(records, steps, strict=True)
-        if record.get("step", step) != step and record.keys() - _NOT_METRICS == set(names)
-    ]
-    return next((step for earlier, step in own if earlier >= count), steps[-1]) if own else None
+    if stored.has_one_count:
+        return None
+    found = None
+    for record, step in zip(stored, map(int, stored.steps), strict=True):
+        own = record.get("step")
+        if is_number(own) and own != step and record.keys() - _NOT_METRICS == set(names):
+            if own >= count:
+                return step
+            found = int(stored.steps[-1])
+    return found
 
 
 def _keep_before(
-    records: Sequence[dict[str, Any]],
+    records: StoredRecords,
     names: Sequence[str],
     step: int,
     epoch: int | None,
-    is_complete: bool = False,
-) -> list[dict[str, Any]]:
-    """Return the records that precede a report, including those of other metrics at its step.
+    is_complete: bool,
+) -> tuple[int, list[int]]:
+    """Return how many records precede a report, and the later ones of other metrics at its step.
 
     Args:
         records: All records, oldest first.
@@ -460,24 +517,24 @@ def _keep_before(
         epoch: The epoch of that step. Without it, the step belongs to the latest count of steps.
         is_complete: Whether the run has ended, so that later reports of this step may not recur.
     """
-    same_step: list[dict[str, Any]] = []
-    steps = training_steps(records)
+    same_step: list[int] = []
+    steps = records.steps
     for number in range(len(records), 0, -1):
         record = records[number - 1]
         known = record.get("epoch", 0 if epoch == 0 else 1)
         if epoch is not None and known != epoch:
-            is_older = known < epoch
+            is_older = not is_number(known) or known < epoch
         else:
             ends_count = number < len(steps) and steps[number - 1] > steps[number]
             is_older = steps[number - 1] < step or (epoch is None and ends_count)
         if is_older:
-            return [*records[:number], *same_step[::-1]]
+            return number, same_step[::-1]
         if steps[number - 1] == step and epoch in (None, known):
             if not set(names) <= record.keys():
-                same_step.append(record)
+                same_step.append(number - 1)
             elif names and not is_complete:
                 same_step.clear()
-    return same_step[::-1]
+    return 0, same_step[::-1]
 
 
 def _count(name: str, value: Any) -> int:

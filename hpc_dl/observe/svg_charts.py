@@ -3,17 +3,17 @@
 The page's style sheet supplies the colors for light and dark mode.
 """
 
-import itertools
 import math
 import re
 from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
+import numpy as np
 from markupsafe import Markup, escape
+from numpy.typing import NDArray
 
-from hpc_dl.core.averages import mean
-from hpc_dl.observe.divergence import NON_FINITE, non_finite
-from hpc_dl.observe.metrics import is_number, training_steps
+from hpc_dl.observe.columns import Columns, Floats
+from hpc_dl.observe.divergence import NON_FINITE
 
 #: The chart size in pixels, chosen so that text stays readable on narrow screens.
 WIDTH = 380
@@ -38,14 +38,15 @@ _POSITION = {"epoch", "step", "seconds", NON_FINITE}
 _COUNTERS = {"bytes_sent", "version", "wait_seconds"}
 _FIRST = ("loss", "accuracy", "perplexity")
 _WAITING = "time spent waiting"
-Records = Sequence[Mapping[str, Any]]
+#: The values of a diverging run are limited, so that sums and differences do not overflow.
+_LARGEST = 1e300
 
 
 class ChartSeries(NamedTuple):
     """One labeled series of a chart."""
 
     label: str
-    points: Sequence[Point]
+    points: Sequence[Point] | Floats
     """The points, sorted by x."""
 
 
@@ -60,9 +61,11 @@ def line_chart(
         from_zero: Whether the y-axis includes 0 even if the values are far from it.
         log: Whether to use a logarithmic y-axis. All values must then be positive.
     """
-    points = [point for line in lines for point in line.points]
-    xs = _scale([x for x, _ in points], whole=all(x == int(x) for x, _ in points))
-    values = [_clamp(y) for _, y in points]
+    tables = [np.asarray(line.points, np.float64) for line in lines]
+    corners = [(f(x[:, 0]), f(x[:, 1])) for x in tables for f in (np.min, np.max)]
+    whole = not any((x[:, 0] % 1).any() for x in tables)
+    xs = _scale([_clamp(x) for x, _ in corners], whole)
+    values = [_clamp(y) for _, y in corners]
     ys: _Scale | _LogScale
     if log:
         ys = _LogScale(min(values), max(values))
@@ -73,7 +76,7 @@ def line_chart(
     wide, high = WIDTH - _LEFT - _RIGHT, HEIGHT - _TOP - _BOTTOM
 
     def place(x: float, y: float) -> Point:
-        return _LEFT + wide * xs.part(x), _TOP + high * (1 - ys.part(_clamp(y)))
+        return _LEFT + wide * xs.part(_clamp(x)), _TOP + high * (1 - ys.part(_clamp(y)))
 
     parts = []
     for y in ys.ticks:
@@ -85,20 +88,22 @@ def line_chart(
         parts.append(f'<text x="{right:.1f}" y="{HEIGHT - 18}" class="below">{xs.text(x)}</text>')
     middle = _LEFT + wide / 2
     parts.append(f'<text x="{middle}" y="{HEIGHT - 3}" class="below">{escape(across)}</text>')
-    for number, line in enumerate(lines):
-        sections = _sections(line.points)
-        if len(sections) < len(line.points):
-            above = [place(s[0][0], max(y for _, y in s)) for s in sections]
-            below = [place(s[0][0], min(y for _, y in s)) for s in sections]
+    for number, (line, points) in enumerate(zip(lines, tables, strict=True)):
+        starts = _sections(points[:, 0])
+        if len(starts) < len(points):
+            lefts = points[starts, 0]
+            above = list(map(place, lefts, np.maximum.reduceat(points[:, 1], starts)))
+            below = list(map(place, lefts, np.minimum.reduceat(points[:, 1], starts)))
             parts.append(f'<path class="band part-{number}" d="{_path([*above, *below[::-1]])}z"/>')
-        placed = [place(mean(x for x, _ in s), mean(_clamp(y) for _, y in s)) for s in sections]
+        sums = np.add.reduceat(points.clip(-_LARGEST, _LARGEST), starts)
+        placed = [place(x, y) for x, y in sums / np.diff(starts, append=len(points))[:, None]]
         parts.append(f'<path class="line line-{number}" d="{_path(placed)}"/>')
         if len(line.points) <= 40:
             parts += [
                 f'<circle class="dot-{number}" cx="{x:.1f}" cy="{y:.1f}" r="2.5"><title>'
                 f"{escape(line.label)}, {escape(across)} {shorten(point[0])}: {shorten(point[1])}"
                 "</title></circle>"
-                for (x, y), point in zip(placed, line.points, strict=True)
+                for (x, y), point in zip(placed, points.tolist(), strict=True)
             ]
     label = escape(", ".join(line.label for line in lines))
     size = f"0 0 {WIDTH} {HEIGHT}"
@@ -106,8 +111,7 @@ def line_chart(
 
 
 def _clamp(value: float) -> float:
-    """Limit the values of a diverging run, so that sums and differences do not overflow."""
-    return max(-1e300, min(1e300, value))
+    return max(-_LARGEST, min(_LARGEST, float(value)))
 
 
 def _path(points: Sequence[Point]) -> str:
@@ -224,16 +228,18 @@ def _scale(values: Sequence[float], whole: bool = False) -> _Scale:
     return _Scale(low, high, step)
 
 
-def _sections(points: Sequence[Point]) -> list[Sequence[Point]]:
-    """Split a line's points into the bins that are averaged for drawing."""
-    first, last = points[0][0], points[-1][0]
-    if len(points) <= _MOST_POINTS:
-        return [[point] for point in points]
+def _sections(xs: Floats) -> NDArray[np.intp]:
+    """Return the index at which each of the bins begins that are averaged for drawing."""
+    if len(xs) <= _MOST_POINTS:
+        return np.arange(len(xs))
     # Use bins of equal width. Records become sparser in a long run, so bins of equal count would
     # make its start look noisy.
-    width = (last - first) / _MOST_POINTS or 1.0
-    sections = itertools.groupby(points, lambda p: min((p[0] - first) // width, _MOST_POINTS - 1))
-    return [[*section] for _, section in sections]
+    first = _clamp(xs[0])
+    width = (_clamp(xs[-1]) - first) / _MOST_POINTS or 1.0
+    # The running maximum keeps a damaged step from making a bin of every point.
+    edges = first + width * np.arange(1, _MOST_POINTS)
+    starts = np.unique(np.append(0, np.searchsorted(np.maximum.accumulate(xs), edges)))
+    return starts[starts < len(xs)]
 
 
 class Chart(NamedTuple):
@@ -247,51 +253,46 @@ class Chart(NamedTuple):
     note: str = ""
 
 
-def draw_charts(records: Records) -> list[Chart]:
+def draw_charts(columns: Columns) -> list[Chart]:
     """Return the charts of the metrics that change, starting with loss and accuracy."""
-    across, places = _places(records)
-    points: dict[str, list[Point]] = {}
-    for place, record in zip(places, records, strict=True):
-        for name, value in record.items():
-            if is_number(value) and name not in _POSITION and name not in _COUNTERS:
-                points.setdefault(name, []).append((place, float(value)))
+    across, places = _places(columns)
     kinds: dict[str, list[str]] = {}
-    for name in points:
-        kinds.setdefault(_SPLIT.sub("", name), []).append(name)
-    last = last_values(records)
+    for name in columns.names:
+        if name not in _POSITION and name not in _COUNTERS:
+            kinds.setdefault(_SPLIT.sub("", name), []).append(name)
+    last = last_values(columns)
+
+    def series(name: str) -> ChartSeries:
+        rows, values = columns.sparse(name)
+        return ChartSeries(readable(name), np.column_stack((places[rows], values)))
 
     def chart(title: str, names: Sequence[str], log: bool = False) -> Chart:
-        lines = [ChartSeries(readable(name), points[name]) for name in names]
-        drawing = line_chart(lines, across, title.endswith("/s"), log)
+        drawing = line_chart(list(map(series, names)), across, title.endswith("/s"), log)
         return Chart(title, [(readable(n), last[n]) for n in names], drawing, tuple(names))
 
     charts: list[Chart] = []
     for kind in sorted(kinds, key=lambda k: _FIRST.index(k) if k in _FIRST else len(_FIRST)):
         for start in range(0, len(kinds[kind]), MOST_LINES):
             names = kinds[kind][start : start + MOST_LINES]
-            changes = any(y != points[name][0][1] for name in names for _, y in points[name])
-            if len(charts) < MOST_CHARTS and (changes or kind in _FIRST):
+            ranges = [(float(x.min()), float(x.max())) for _, x in map(columns.sparse, names)]
+            lows, highs = zip(*ranges, strict=True)
+            if len(charts) < MOST_CHARTS and (lows != highs or kind in _FIRST):
                 charts.append(chart(readable(kind), names))
-                values = [y for name in names for _, y in points[name]]
-                if kind == "loss" and 0 < LOG_RATIO * min(values) <= max(values):
+                if kind == "loss" and 0 < LOG_RATIO * min(lows) <= max(highs):
                     charts.append(chart("loss, log scale", names, log=True))
-    waiting = _waiting(records, places)
-    if len({fraction for _, fraction in waiting}) > 1:
+    waiting = _waiting(columns, places)
+    if len(waiting) and np.ptp(waiting[:, 1]):
         line = ChartSeries("fraction of time on rank 0", waiting)
-        legend = [(line.label, shorten(waiting[-1][1]))]
+        legend = [(line.label, shorten(waiting[-1, 1]))]
         charts.append(Chart(_WAITING, legend, line_chart([line], across, from_zero=True)))
     return charts
 
 
-def last_values(records: Records) -> dict[str, str]:
+def last_values(columns: Columns) -> dict[str, str]:
     """Return the last value of each metric as text, including NaN and infinity."""
-    last: dict[str, Any] = {}
-    for record in records:
-        last |= {name: value for name, value in record.items() if is_number(value)}
-        last |= non_finite(record)
     return {
         name: value if isinstance(value, str) else shorten(value)
-        for name, value in last.items()
+        for name, value in columns.last.items()
         if name not in _POSITION
     }
 
@@ -306,29 +307,27 @@ def readable(name: str) -> str:
     return f"{counted}/s" if counted != name else name.replace("_", " ")
 
 
-def _places(records: Records) -> tuple[str, list[float]]:
+def _places(columns: Columns) -> tuple[str, Floats]:
     """Return the label of the x-axis, and the x of each record."""
-    epochs = [record.get("epoch") for record in records]
-    if not all(is_number(record.get("step")) for record in records):
-        return "epoch", [e if is_number(e) else n for n, e in enumerate(epochs, 1)]
-    steps = [float(step) for step in training_steps(records)]
-    if all(a <= b for a, b in itertools.pairwise(steps)):
+    steps = columns.steps
+    if len(columns.sparse("step")[0]) < columns.count:
+        epochs = columns.dense("epoch")
+        return "epoch", np.where(np.isnan(epochs), np.arange(1, columns.count + 1), epochs)
+    if (steps[:-1] <= steps[1:]).all():
         return "step", steps
-    longest = max(steps) or 1.0  # The script restarts its count in each epoch.
-    numbers = [float(epoch) if is_number(epoch) else 1.0 for epoch in epochs]
-    first = min(numbers)  # Scripts number epochs from 0 or from 1.
-    return "epoch", [e - first + step / longest for e, step in zip(numbers, steps, strict=True)]
+    # The script restarts its count in each epoch, which it may number from 0 or from 1.
+    epochs = np.nan_to_num(columns.dense("epoch"), nan=1.0).clip(-_LARGEST, _LARGEST)
+    return "epoch", epochs - epochs.min() + steps / (steps.max() or 1.0)
 
 
-def _waiting(records: Records, places: Sequence[float]) -> list[Point]:
+def _waiting(columns: Columns, places: Floats) -> Floats:
     """Return the fraction of each epoch in which rank 0 waited, if the job measured it."""
-    found = []
-    before = (0.0, 0.0)
-    for place, record in zip(places, records, strict=True):
-        waited, seconds = record.get("wait_seconds"), record.get("seconds")
-        if not is_number(waited) or not is_number(seconds):
-            continue
-        if seconds > before[1] and waited >= before[0]:
-            found.append((place, min(1.0, (waited - before[0]) / (seconds - before[1]))))
-        before = float(waited), float(seconds)
-    return found
+    rows, waited = columns.sparse("wait_seconds")
+    seconds = columns.dense("seconds")[rows]
+    known = ~np.isnan(seconds)
+    with np.errstate(all="ignore"):  # A damaged record may hold any number.
+        waits = np.diff(waited[known], prepend=0.0)
+        spans = np.diff(seconds[known], prepend=0.0)
+        points = np.column_stack((places[rows[known]], np.fmin(1.0, waits / spans)))
+    valid: Floats = points[(spans > 0) & (waits >= 0)]
+    return valid

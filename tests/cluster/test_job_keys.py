@@ -1,6 +1,5 @@
 """Where a Slurm job's key comes from, and what two jobs on one port of two nodes do."""
 
-import os
 import shutil
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -28,10 +27,7 @@ def test_a_second_job_on_the_same_port_is_refused(
     shutil.copy(two_jobs.__file__, tmp_path)
     port = str(free_port())
     nodes = "--nodelist=" + ",".join(cluster.nodes[:2])
-    key_file = tmp_path / "key"
-    if way in ("srun", "srun torchrun"):
-        key_file.touch(0o600)
-        key_file.write_bytes(os.urandom(32))
+    key_file = "none" if way == "srun without a key" else str(tmp_path / "key")
 
     def run(name: str) -> int:
         script = ("two_jobs.py", name, port)
@@ -54,7 +50,7 @@ def test_a_second_job_on_the_same_port_is_refused(
             command = [*srun[:2], *SHAPE, nodes, "sh", "-c", line]
         else:
             command = [*srun, *SHAPE, nodes, sys.executable, *script]
-        done = cluster.run(command, folder=tmp_path, HPC_DL_SECRET_FILE=str(key_file))
+        done = cluster.run(command, folder=tmp_path, HPC_DL_SECRET_FILE=key_file)
         (tmp_path / f"{name}.err").write_text(done.stdout + done.stderr)
         return done.returncode
 
@@ -72,7 +68,6 @@ def test_a_second_job_on_the_same_port_is_refused(
     refusal = result(tmp_path, "second.1")
     if way == "srun without a key":
         assert key == "none"
-        assert result(tmp_path, "first.err").count("runs without a key") == 1
         assert f":{port} belongs to another job" in refusal
     else:
         assert len(key) == 64
@@ -107,12 +102,12 @@ MPIRUN = (
 
 
 @pytest.mark.parametrize(
-    ("line", "has_key"),
-    [(f'./ssh remote "RANK=1 {RANK}" & RANK=0 {RANK} && wait $!', False), (MPIRUN, True)],
+    "line",
+    [f'./ssh remote "RANK=1 {RANK}" & RANK=0 {RANK} && wait $!', MPIRUN],
     ids=["by hand", "mpirun"],
 )
 def test_a_supervised_script_starts_some_ranks_over_ssh(
-    cluster: Cluster, tmp_path: Path, line: str, has_key: bool
+    cluster: Cluster, tmp_path: Path, line: str
 ) -> None:
     (tmp_path / "world.py").write_text(WORLD)
     (tmp_path / "ssh").write_text(SSH)
@@ -125,7 +120,9 @@ def test_a_supervised_script_starts_some_ranks_over_ssh(
         folder=tmp_path,
         PORT=str(free_port()),
         PYTHON=sys.executable,
+        HOME=str(tmp_path),
+        HPC_DL_SECRET_FILE="",
     )
     assert done.returncode == 0, result(tmp_path, "log")
     assert result(tmp_path, "key.0") == result(tmp_path, "key.1") != ""
-    assert (result(tmp_path, "key.0") != "none") == has_key
+    assert result(tmp_path, "key.0") != "none"

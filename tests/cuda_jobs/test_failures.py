@@ -151,6 +151,55 @@ def test_a_hung_kernel_restarts_the_job(launch, timing, diagnosis):
     assert "restarting (1 of" in output
 
 
+BEFORE_THE_ALL_REDUCE = """
+import ctypes
+from concurrent.futures import ThreadPoolExecutor
+libraries = ctypes.CDLL(None)
+def occupy(stream, seconds):
+    handle = ctypes.c_void_p(stream.cuda_stream)
+    libraries.cudaLaunchHostFunc(handle, libraries.sleep, ctypes.c_void_p(seconds))
+default = torch.cuda.current_stream()
+torch.optim.SGD([torch.ones(1, requires_grad=True)]).step()
+if rank == 1:
+    {}
+dist.all_reduce(x)
+x[0].item()
+dist.destroy_process_group()
+"""
+
+
+@SLOW
+@pytest.mark.parametrize(
+    "wait",
+    [
+        "occupy(default, 1000); x[0].item()",
+        "occupy(torch.cuda.Stream(), 1000); torch.cuda.synchronize()",
+        # In backward, the thread that spins is autograd's.
+        "occupy(default, 1000); ThreadPoolExecutor().submit(x.cpu).result()",
+    ],
+)
+def test_a_rank_that_spins_for_a_hung_kernel_is_not_working(launch, wait):
+    script = START + CONNECT + BEFORE_THE_ALL_REDUCE.format(wait)
+    output = launch(script, "--hang-timeout=10", "--max-restarts=0", fails=True)
+    assert re.search(r"the job hung: rank 1 on .* has been at train.py", output)
+
+
+@SLOW
+@pytest.mark.parametrize(
+    "work",
+    [
+        "for _ in range(6): occupy(default, 4); x.cpu()",
+        "import hashlib; begin = time.process_time(); "
+        "hashlib.pbkdf2_hmac('sha256', b'', b'', 10**6); rate = time.process_time() - begin; "
+        "hashlib.pbkdf2_hmac('sha256', b'', b'', int(20e6 / rate))",
+    ],
+    ids=["long kernels", "one long call on the CPU"],
+)
+def test_a_rank_whose_gpu_finishes_its_work_has_not_hung(launch, work):
+    script = START + CONNECT + BEFORE_THE_ALL_REDUCE.format(work)
+    launch(script, "--hang-timeout=10", "--max-restarts=0")
+
+
 @SLOW
 def test_a_rank_that_has_used_its_gpu_attaches_itself(tmp_path, hpc_dl):
     slurm = Job(tmp_path)

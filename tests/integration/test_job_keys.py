@@ -33,6 +33,7 @@ def start(tmp_path: Path) -> Iterator[Start]:
     clean = start_environment(find_mpirun(), os.environ)
     for name in (*LAUNCHER_VARIABLES, *NETWORK_VARIABLES, "HPC_DL_COMM", "HPC_DL_SECRET_FILE"):
         clean.pop(name, None)
+    clean["HOME"] = str(tmp_path)
 
     def start(*command: object, **variables: object) -> "subprocess.Popen[bytes]":
         process = subprocess.Popen(
@@ -108,25 +109,41 @@ def test_jobs_of_mpirun_draw_their_own_keys_and_ports(start: Start, tmp_path: Pa
 
 @pytest.mark.slow
 @pytest.mark.needs("torch")
-@pytest.mark.parametrize("has_file", [True, False])
+@pytest.mark.parametrize("setting", ["", "none"])
 def test_a_second_torchrun_on_the_same_port_is_refused(
-    start: Start, tmp_path: Path, key_file: Path, has_file: bool
+    start: Start, tmp_path: Path, setting: str
 ) -> None:
     port = free_port()
-    if not has_file:
-        key_file.unlink()
 
     def agent(name: str, node: int) -> "subprocess.Popen[bytes]":
         options = ("--nnodes=2", f"--node-rank={node}", "--master-addr=127.0.0.1")
         command = (*TORCHRUN, *options, f"--master-port={port}", two_jobs.__file__, name)
-        return start(*command, HPC_DL_SECRET_FILE=key_file)
+        return start(*command, HPC_DL_SECRET_FILE=setting)
 
     first = [agent("first", node) for node in range(2)]
     code, key = run_beside(tmp_path, first, lambda: agent("second", 1).wait(TIMEOUT))
     assert code == 1
-    assert len(key) == 64 if has_file else key == "none"
+    assert key == "none" if setting else len(key) == 64
     assert f":{port} belongs to another job" in result(tmp_path, "second.1")
-    assert result(tmp_path, "log").count("runs without a key") == (not has_file)
+    assert (tmp_path / ".hpc_dl_key").exists() == (not setting)
+
+
+@pytest.mark.slow
+@pytest.mark.needs("torch")
+@pytest.mark.parametrize("homes", [("a", "a", "b"), ("missing", "a", "a"), ("missing",) * 2])
+def test_separate_or_unwritable_homes_fail_all_ranks(
+    start: Start, tmp_path: Path, homes: tuple[str, ...]
+) -> None:
+    for name in "ab":
+        (tmp_path / name).mkdir()
+    job = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": free_port(), "WORLD_SIZE": len(homes)}
+    ranks = [
+        start(sys.executable, "-c", KEYS, "torch", RANK=rank, HOME=tmp_path / home, **job)
+        for rank, home in enumerate(homes)
+    ]
+    assert [rank.wait(TIMEOUT) for rank in ranks] == [1] * len(homes)
+    for remedy in ("HPC_DL_SECRET_FILE to a private file", "HPC_DL_SECRET_FILE=none"):
+        assert result(tmp_path, "log").count(remedy) >= len(homes)
 
 
 ACROSS_LAUNCHES = """

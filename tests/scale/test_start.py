@@ -6,6 +6,7 @@ import shutil
 import socket
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 
 import pytest
@@ -100,8 +101,8 @@ import os, sys, time
 from hpc_dl.comm.torch.store import dist, find_job, gather
 from scale.harness import open_sockets
 before = open_sockets()
+print("starting", flush=True)
 job = find_job()
-print("listening", flush=True)
 gather(job, "ranks", "0")
 print(open_sockets() - before, flush=True)
 # This is how init_process_group() hosts its store.
@@ -125,16 +126,21 @@ def test_a_child_process_hosts_the_store_of_a_large_job_and_exits_with_rank_0():
         "PYTHONPATH": os.pathsep.join(sys.path),
         "MASTER_ADDR": "127.0.0.1",
         "MASTER_PORT": str(port),
+        "HPC_DL_SECRET_FILE": "none",
     }
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
     with subprocess.Popen([sys.executable, "-c", RANK_0], env=environ, **pipes) as rank_0:
         try:
-            assert rank_0.stdout.readline() == "listening\n"
+            assert rank_0.stdout.readline() == "starting\n"
             connect = torch_store._tcp_store.__wrapped__
             stores = [connect("127.0.0.1", port, rank, size) for rank in range(1, size)]
-            for rank, store in enumerate(stores, 1):
-                job = JobIdentity(dist.PrefixStore("hpc_dl/0", store), rank, size)
-                announce(join_once(job), "ranks", "")
+            jobs = [
+                JobIdentity(dist.PrefixStore("hpc_dl/0", store), rank, size)
+                for rank, store in enumerate(stores, 1)
+            ]
+            with ThreadPoolExecutor(size) as threads:
+                for job in threads.map(join_once, jobs):
+                    announce(job, "ranks", "")
             assert int(rank_0.stdout.readline()) <= 8
             assert rank_0.stdout.readline() == "done\n"
         finally:

@@ -2,7 +2,7 @@
 
 import os
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache
@@ -17,8 +17,9 @@ from hpc_dl.cli.run_selection import RunStates, is_run, submission_of
 from hpc_dl.core.json_lines import parse_object
 from hpc_dl.errors import DataError, HpcDlError
 from hpc_dl.launch.slurm import record
-from hpc_dl.observe.divergence import NON_FINITE, non_finite
-from hpc_dl.observe.metrics import is_number, read_intact, steps_over_epochs, training_steps
+from hpc_dl.observe.columns import Columns, Floats, read_columns
+from hpc_dl.observe.divergence import NON_FINITE
+from hpc_dl.observe.metrics import is_number, steps_over_epochs
 from hpc_dl.observe.plots import Curve
 from hpc_dl.observe.run_directory import METRICS, SUMMARY
 
@@ -95,14 +96,9 @@ def _tell_tasks_apart(results: Sequence[Result]) -> None:
 
 
 def _read_metrics(result: Result, objective: Objective | None, with_curves: bool) -> None:
-    records: list[dict[str, Any]] = []
-    if (result.run / METRICS).exists():
-        records, result.problem = read_intact(result.run / METRICS)
-    latest: dict[str, Any] = {}
-    for values in records:
-        latest |= values
-        if NON_FINITE in values:
-            latest |= {name: float(text) for name, text in non_finite(values).items()}
+    columns = read_columns(result.run / METRICS)
+    result.problem = "; ".join(columns.problems)
+    latest: dict[str, Any] = {name: float(value) for name, value in columns.last.items()}
     summary = _read_summary(result.run / SUMMARY)
     for name in [*latest, *_OF_SUMMARY, *(objective[:1] if objective else ())]:
         if is_number(summary.get(name)):
@@ -112,32 +108,31 @@ def _read_metrics(result: Result, objective: Objective | None, with_curves: bool
         for name, value in latest.items()
         if name not in _NOT_METRICS and (isinstance(value, float) or is_number(value))
     }
-    if not records:
+    if not columns.count:
         return
     result.unit = "step" if "step" in latest else "epoch"
     if result.unit == "step":
-        steps = steps_over_epochs(training_steps(records))
+        steps = np.array(steps_over_epochs(map(int, columns.steps)), float)
+    elif "epoch" in columns.texts:
+        raise DataError(f"{result.run / METRICS}: an epoch is not a number")
     else:
-        steps = [int(values.get("epoch", number)) for number, values in enumerate(records, 1)]
-    result.last_step = steps[-1]
+        epochs = np.trunc(columns.dense("epoch"))
+        steps = np.where(np.isnan(epochs), np.arange(1, columns.count + 1), epochs)
+    result.last_step = int(steps[-1])
     if objective is not None:
-        curve = _curve(records, steps, objective.metric)
+        curve = _curve(columns, steps, objective.metric)
         if len(curve.values):
             best = curve.values.argmin() if objective.lowest else curve.values.argmax()
             result.metrics[objective.metric] = float(curve.values[best])
             result.best_step = int(curve.steps[best])
     if with_curves:
         names = objective[:1] if objective else result.metrics
-        result.curves = {name: _curve(records, steps, name) for name in names}
+        result.curves = {name: _curve(columns, steps, name) for name in names}
 
 
-def _curve(records: Sequence[Mapping[str, Any]], steps: Sequence[int], metric: str) -> Curve:
-    points = [
-        (step, values.get("seconds"), values[metric])
-        for step, values in zip(steps, records, strict=True)
-        if metric in values and is_number(values[metric])
-    ]
-    return Curve(*np.array(points, float).reshape(-1, 3).T)
+def _curve(columns: Columns, steps: Floats, metric: str) -> Curve:
+    rows, values = columns.sparse(metric)
+    return Curve(steps[rows], columns.dense("seconds")[rows], values)
 
 
 def _read_summary(path: Path) -> dict[str, Any]:

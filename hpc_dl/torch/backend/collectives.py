@@ -26,7 +26,7 @@ from hpc_dl.comm.torch.store import (
     underlying_store,
 )
 from hpc_dl.core.arrays import torch_view
-from hpc_dl.core.key_file import find_key
+from hpc_dl.core.key_file import key_to_compare
 from hpc_dl.core.launcher_env import find_launcher, process_group_size
 from hpc_dl.errors import HpcDlError
 from hpc_dl.torch.backend.call_agreement import AgreeingBarrier, Agreement, AgreementBetweenNodes
@@ -92,15 +92,16 @@ def join(store: Any, rank: int, size: int, timeout: timedelta, node_size: int = 
     # A store may outlive a group, as torchrun's does, and then serve the next group of that name.
     former = (store.add("joined", 1) - 1) // size
     store = dist.PrefixStore(str(former), store)
-    job = JobIdentity(store, rank, size, find_key(process_group_size() or size))
+    with key_to_compare(process_group_size() or size) as key:
+        job = JobIdentity(store, rank, size, key)
+        # Containers may share memory but have separate network namespaces.
+        networks = gather(job, "network", os.readlink("/proc/self/ns/net"))
     if node_size:
         nodes = [other // node_size for other in range(size)]
     else:
         memories = gather(job, "memory", shared_memory_of_this_process())
         numbers = {memory: number for number, memory in enumerate(dict.fromkeys(memories))}
         nodes = [numbers[memory] for memory in memories]
-    # Containers may share memory but have separate network namespaces.
-    networks = gather(job, "network", os.readlink("/proc/self/ns/net"))
     loopback = max(nodes) == 0 and len(set(networks)) == 1
     return GroupMember(store, rank, size, timeout, nodes, loopback, job.key)
 

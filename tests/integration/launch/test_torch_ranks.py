@@ -39,7 +39,7 @@ current().comm.recv(np.empty(1))  # never comes
 
 def start(folder: Path, rank: int, port: int) -> subprocess.Popen[str]:
     """Start a rank by hand."""
-    inherited = {name: os.environ[name] for name in ("PATH", "HOME") if name in os.environ}
+    inherited = {name: os.environ[name] for name in ("PATH", "HPC_DL_SECRET_FILE")}
     place = {"RANK": str(rank), "WORLD_SIZE": "2", "LOCAL_RANK": str(rank)}
     return subprocess.Popen(
         [sys.executable, str(folder / "script.py")],

@@ -8,14 +8,17 @@ import time
 from html.parser import HTMLParser
 from pathlib import Path
 
+import numpy as np
 import pytest
 from click.testing import CliRunner
 
 from hpc_dl.cli import main
 from hpc_dl.cli.report import redact_command
 from hpc_dl.health.goodput import Goodput
+from hpc_dl.observe.columns import Columns
+from hpc_dl.observe.metrics import training_steps
 from hpc_dl.observe.reporter import Reporter
-from hpc_dl.observe.svg_charts import ChartSeries, draw_charts, line_chart
+from hpc_dl.observe.svg_charts import Chart, ChartSeries, draw_charts, line_chart
 
 pytestmark = pytest.mark.system
 
@@ -96,9 +99,16 @@ def test_strange_names_are_text(tmp_path: Path) -> None:
     assert "hunter2" not in text
 
 
+def charts_of(records: list[dict]) -> list[Chart]:
+    columns = Columns()
+    columns.add(records)
+    columns.steps = np.array(training_steps(records), float)
+    return draw_charts(columns)
+
+
 def test_epochs_may_be_numbered_from_0(tmp_path: Path) -> None:
     records = [{"epoch": e, "step": s, "loss": e + s / 4} for e in (0, 1) for s in (1, 2)]
-    (chart,) = draw_charts(records)
+    (chart,) = charts_of(records)
     path = re.search(r'class="line [^"]*" d="M([^"]*)"', str(chart.drawing))
     assert path is not None
     places = [float(point.split()[0]) for point in path[1].split("L")]
@@ -131,7 +141,7 @@ def test_any_numbers_give_a_small_chart(values: list[float]) -> None:
 
 @pytest.mark.parametrize("values", [[1e-320, 1.0], [1.0, 1.7e308], [0.3, 2.5], [1e-3, 3e38] * 200])
 def test_the_values_of_a_diverging_loss_can_be_drawn(values: list[float]) -> None:
-    for chart in draw_charts([{"step": n, "loss": loss} for n, loss in enumerate(values)]):
+    for chart in charts_of([{"step": n, "loss": loss} for n, loss in enumerate(values)]):
         labels = re.findall(r'class="left">([^<]*)<', chart.drawing)
         assert 2 <= len(labels) <= 10
         assert max(map(len, labels)) <= 10
@@ -154,7 +164,7 @@ def test_metrics_with_their_own_count_are_drawn_at_the_training_step() -> None:
     for step in range(1, 31):
         records.append({"step": step, "loss": 1 + 1 / step})
         records += [{"step": step // 10, "val_accuracy": step / 100}] * (step % 10 == 0)
-    loss, accuracy = draw_charts(records)
+    loss, accuracy = charts_of(records)
     assert "loss, step 30:" in loss.drawing
     assert re.findall(r"accuracy, step (\d+)", accuracy.drawing) == ["10", "20", "30"]
 

@@ -11,7 +11,8 @@ from hpc_dl.comm.torch import store as torch_store
 from hpc_dl.comm.torch.communicator import JobRanks
 from hpc_dl.comm.torch.store import JobIdentity, SignedStore, announce, dist, gather, join_once
 from hpc_dl.core import connection
-from hpc_dl.errors import LaunchError
+from hpc_dl.core.key_file import SECRET_FILE, key_to_compare
+from hpc_dl.errors import LaunchError, OptionError
 from hpc_dl.launch.ports import free_port
 
 KEY = b"the key of this job, of 32 bytes"
@@ -28,11 +29,11 @@ def server(monkeypatch):
 
 @pytest.fixture
 def join(server):
-    def join(rank, key=KEY, size=2):
+    def join(rank, key=KEY, size=2, scope=""):
         # A test's short timeout is meant for the rendezvous. Connecting may take longer.
         client = dist.TCPStore("127.0.0.1", server.port, size, False, timedelta(seconds=60), False)
         client.set_timeout(torch_store.START_TIMEOUT)
-        return join_once(JobIdentity(client, rank, size, key))
+        return join_once(JobIdentity(client, rank, size, key, scope))
 
     return join
 
@@ -75,6 +76,42 @@ def test_a_rank_with_another_key_takes_no_place(server, join, threads, first, se
         join(1, second)
     assert server.num_keys() == keys
     assert_one_world(threads, [rank_0, join(1, first)])
+
+
+@pytest.mark.parametrize("by_torchrun", [False, True])
+@pytest.mark.parametrize(
+    ("keys", "named"),
+    [
+        ((KEY, KEY, OTHER), "rank 2"),
+        ((OTHER, KEY, KEY), "ranks 1.* 2"),
+        ((KEY, b"", KEY), "rank 1"),
+    ],
+)
+def test_different_key_files_fail_all_ranks(join, threads, request, by_torchrun, keys, named):
+    if by_torchrun:
+        request.getfixturevalue("_under_torchrun")
+    for rank in [threads.submit(join, n, key, 3, "job 7.0") for n, key in enumerate(keys)]:
+        with pytest.raises(LaunchError, match=f"key of {named} .*{SECRET_FILE} to .*=none"):
+            rank.result(30)
+
+
+def test_a_rank_without_a_key_file_fails_the_others_too(join, threads, monkeypatch, tmp_path):
+    monkeypatch.setattr("hpc_dl.core.key_file.job_key", lambda size: b"")
+    monkeypatch.setenv(SECRET_FILE, str(tmp_path / "missing" / "key"))
+    rank_0 = threads.submit(join, 0, scope="job .")
+    with pytest.raises(OptionError, match="cannot be created"), key_to_compare(2) as key:
+        join(1, key, scope="job .")
+    with pytest.raises(LaunchError, match="key of rank 1 "):
+        rank_0.result(30)
+
+
+@pytest.mark.parametrize("scope", ["", "job 8.0"])
+def test_a_rank_of_another_job_does_not_fail_a_start_with_a_key_file(join, threads, scope):
+    rank_0 = threads.submit(join, 0, scope="job 7.0")
+    with pytest.raises(LaunchError, match="belongs to a job with another key"):
+        join(1, OTHER, scope=scope)
+    rank_1 = join(1, scope="job 7.0")
+    assert_one_world(threads, [rank_0.result(30), rank_1])
 
 
 @pytest.mark.parametrize(("owner", "size"), [("64 ranks", 2), ("2 ranks", 64), ("torchrun", 2)])

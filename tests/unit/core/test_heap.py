@@ -22,14 +22,11 @@ def mallopt(monkeypatch: pytest.MonkeyPatch) -> Mock:
     return libc.mallopt
 
 
-def pads(mallopt: Mock) -> list[int]:
-    return [call.args[1] for call in mallopt.call_args_list if call.args[0] == heap._M_TOP_PAD]
-
-
-def test_the_largest_request_wins_up_to_a_gibibyte(mallopt: Mock) -> None:
+def test_the_largest_request_wins_and_no_pad_keeps_the_heaps_of_threads(mallopt: Mock) -> None:
     for megabytes in (100, 50, 200, 5000, 6000):
         heap.keep_free_heap(megabytes << 20)
-    assert pads(mallopt) == [100 << 20, 200 << 20, 1 << 30]
+    calls = [call.args for call in mallopt.call_args_list if call.args[0] != heap._M_MMAP_THRESHOLD]
+    assert calls == [(heap._M_TRIM_THRESHOLD, x) for x in (264 << 20, 464 << 20, 2**31 - 1)]
 
 
 @pytest.mark.parametrize(

@@ -8,6 +8,7 @@ import subprocess
 import sys
 import threading
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
@@ -18,7 +19,7 @@ from launcher_variables import LAUNCHER_VARIABLES
 from hpc_dl import world
 from hpc_dl.comm.tcp.member import Member
 from hpc_dl.comm.tcp.roster import Peer, Roster
-from hpc_dl.core import connection, key_file, signing
+from hpc_dl.core import connection, signing
 from hpc_dl.core.key_file import SECRET_FILE, find_key
 from hpc_dl.core.launcher_env import (
     EXPECTED_SIZE,
@@ -34,7 +35,8 @@ ROOT = Path(__file__).parents[3]
 
 
 @pytest.fixture(autouse=True)
-def _outside_a_job(monkeypatch):
+def _outside_a_job(monkeypatch, tmp_path):
+    monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.setattr(signing, "_adopted", None)
     of_slurm = [name for name in os.environ if name.startswith("SLURM_")]
     keys = (LAUNCH_SECRET, SUPERVISOR_SECRET, ROSTER_SECRET, SECRET_FILE)
@@ -97,7 +99,7 @@ def test_the_launchers_key_precedes_the_file(path, monkeypatch):
 )
 def test_a_key_file_that_is_not_a_private_secret_is_refused(path, spoil, problem):
     spoil(path)
-    with pytest.raises(OptionError, match=f"{SECRET_FILE} names {path}.*{problem}"):
+    with pytest.raises(OptionError, match=f"{path}.*{problem}.*{SECRET_FILE}=none"):
         find_key(2)
 
 
@@ -110,12 +112,22 @@ def test_the_key_file_of_another_user_is_refused(path, monkeypatch):
         find_key(2)
 
 
-def test_the_warning_about_a_missing_file_says_how_to_create_it(path, caplog):
-    path.unlink()
+def test_ranks_that_start_at_once_create_one_private_file_in_the_home(tmp_path):
+    with ThreadPoolExecutor(16) as threads:
+        (key,) = set(threads.map(find_key, [16] * 16))
+    assert len(key) == 32
+    (file,) = tmp_path.iterdir()
+    assert (file.name, file.stat().st_mode & 0o777) == (".hpc_dl_key", 0o600)
+
+
+def test_only_one_rank_or_an_opt_out_needs_no_file(tmp_path, monkeypatch):
+    monkeypatch.setenv("HOME", str(tmp_path / "missing"))
+    assert find_key(1) == b""
+    with pytest.raises(OptionError, match=f"cannot be created.*{SECRET_FILE} to .*=none"):
+        find_key(2)
+    monkeypatch.setenv(SECRET_FILE, "none")
     assert find_key(2) == b""
-    key_file.warn_if_missing()
-    subprocess.run(re.findall("`(.*)`", caplog.text)[0], shell=True, check=True, timeout=60)
-    assert len(find_key(2)) == 32
+    assert not any(tmp_path.iterdir())
 
 
 def by_srun(tasks):
@@ -169,6 +181,7 @@ def test_only_what_all_ranks_must_share_enters_the_key(path, monkeypatch, start)
 def test_the_key_of_a_launch_is_not_that_of_a_larger_world(monkeypatch):
     monkeypatch.setenv(LAUNCH_SECRET, "drawn")
     monkeypatch.setenv(EXPECTED_SIZE, "4")
+    monkeypatch.setenv(SECRET_FILE, "none")
     signing.adopt_key(find_key(4), 4)
     assert job_key() != b"" == find_key(8)
     signing.adopt_key(find_key(8), 8)

@@ -7,6 +7,7 @@ import sys
 import threading
 import time
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from waiting import wait_until
@@ -15,6 +16,7 @@ from hpc_dl.core import processes
 from hpc_dl.core.processes import Usage
 from hpc_dl.health import instrumentation
 from hpc_dl.health.activity import Activity, MainThread, UsageSample, take_sample
+from hpc_dl.health.probe import GpuWait
 
 pytestmark = pytest.mark.system
 
@@ -74,6 +76,8 @@ def test_work(case: dict) -> None:
         pytest.param({"main": Usage(cpu=0.045), "sleeps": 850}, id="polling every millisecond"),
         pytest.param({"is_runnable": True, "sleeps": 50}, id="polling on an overloaded node"),
         pytest.param({"main": BUSY, "threads": BUSY, "in_flight": True}, id="waiting for NCCL"),
+        pytest.param({"main": BUSY, "waits_for_gpu": True}, id="waiting for a hung kernel"),
+        pytest.param({"threads": BUSY, "waits_for_gpu": True}, id="doing so in backward"),
         pytest.param({"main": BUSY, "waiting": True, "moved": True}, id="polling a barrier"),
         pytest.param({"children": Usage(cpu=0.01, read=2000, written=500)}, id="a logger"),
         pytest.param({"children": ALLOCATES, "ticks": 3}, id="a burst in a logger"),
@@ -81,6 +85,22 @@ def test_work(case: dict) -> None:
 )
 def test_no_work(case: dict) -> None:
     assert not works(**case)
+
+
+@pytest.mark.parametrize(("timeout", "first"), [(0, None), (10, 3), (1800, 180)])
+@pytest.mark.parametrize("is_hung", [False, True])
+def test_the_gpu_is_asked_only_after_a_tenth_of_the_timeout(timeout, first, is_hung) -> None:
+    cuda = Mock()
+    cuda.current_stream.return_value.record_event.return_value.query.return_value = not is_hung
+    gpu = GpuWait(timeout)
+    for _ in range((first or 500) - 1):
+        assert not gpu.is_waiting(cuda, [1])
+    assert not cuda.mock_calls
+    if first:
+        assert [gpu.is_waiting(cuda, [1]) for _ in range(3)] == [False, is_hung, is_hung]
+        cuda.current_stream.assert_called_with(1)
+        gpu.reset()
+        assert not gpu.is_waiting(cuda, [1])
 
 
 def verdicts(bursts: list[float]) -> list[bool]:
