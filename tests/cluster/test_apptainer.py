@@ -7,6 +7,7 @@ import sysconfig
 from pathlib import Path
 
 import pytest
+import sbatch_jobs
 from slurm_cluster import TIMEOUT, Cluster
 from waiting import wait_until
 
@@ -14,6 +15,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.needs("slurm", "apptainer")]
 
 #: Like a user's container, this one has no privileges. It sees only what the template mounts.
 OPTIONS = "--set=container_args=--no-privs,--no-mount=home,--no-mount=tmp"
+#: Mounts the script under another path, and nothing else.
+ELSEWHERE = "--no-mount cwd,home,tmp --bind train.py:/mnt/train.py --pwd /mnt"
 
 INSIDE = """\
 import os, signal, sys, time
@@ -87,3 +90,25 @@ def test_a_ddp_script_needs_no_mpi(cluster: Cluster, tmp_path: Path, image: Path
     wait_for(log, "hpc-dl: finished")
     assert "preflight: all-reduce over gloo" in log.read_text()
     assert log.read_text().count("a world of 2") == 2
+
+
+@pytest.mark.parametrize(
+    ("options", "python", "state", "text"),
+    [
+        ("--cleanenv --bind $PWD", "python3", "FAILED", "--cleanenv and"),
+        (ELSEWHERE, "python3", "FAILED", "`--bind "),
+        (f"{ELSEWHERE} --bind $PWD/runs", "python3", "COMPLETED", ""),
+        ("--cleanenv --bind $PWD", "python3 -IS", "COMPLETED", "has no hpc_dl"),
+    ],
+    ids=["no variables", "no run directory", "its remedy", "no package"],
+)
+def test_supervise_trains_or_refuses_at_the_start(
+    cluster: Cluster, tmp_path: Path, image: Path, options: str, python: str, state: str, text: str
+) -> None:
+    line = f"@ srun apptainer exec {options} train.sif {python} train.py"
+    job = sbatch_jobs.submit(cluster, tmp_path, line, "", "--hold", image=image)
+    (tmp_path / "train.py").write_text("print('has trained')")
+    cluster.slurm("scontrol", "release", job.id)
+    job.ends_as(state, 0)
+    assert text in job.log
+    assert ("has trained" in job.log) == (state == "COMPLETED")

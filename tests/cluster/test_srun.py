@@ -29,3 +29,13 @@ def test_srun_without_mpi(cluster: Cluster, tmp_path: Path) -> None:
     assert sorted(done.stdout.splitlines()) == [
         f"torch: {rank} of 2, 2 nodes, [3.0, 3.0, 3.0]" for rank in range(2)
     ]
+
+
+@pytest.mark.slow
+def test_the_torch_communicator_needs_no_mpi_under_pmi2(cluster: Cluster, tmp_path: Path) -> None:
+    script = tmp_path / "sum.py"
+    script.write_text(SCRIPT.replace("make()", "make('torch')"))
+    done = cluster.run(
+        ["srun", "--nodes=2", "--ntasks=2", "--mpi=pmi2", sys.executable, str(script)]
+    )
+    assert done.stdout.count("of 2, 2 nodes, [3.0, 3.0, 3.0]") == 2, done.stderr
