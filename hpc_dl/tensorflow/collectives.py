@@ -395,7 +395,7 @@ def _gradient_rows(
     op = shared.copied_gradient_op()
 
     def rows_by_rank(own: Sequence[Any]) -> Array:
-        parts = shared.allgather_parts_start(np.array([own]), None, process_set).wait()
+        parts = shared.allgather_rows_start(np.array([own]), None, process_set).wait().parts()
         return np.array([part.sum(0) for part in parts])  # The part of a joined rank is empty.
 
     def reduce(*arrays: Array) -> list[Array]:

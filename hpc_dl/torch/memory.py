@@ -61,7 +61,10 @@ def dense_parts(name: str, tensor: torch.Tensor) -> list[tuple[str, torch.Tensor
     A sparse tensor yields its indices and values, and an expanded one omits the repeated values.
     float8, which NumPy does not support, is returned as bytes.
     """
-    tensor = tensor.detach()
+    if tensor.requires_grad or type(tensor) is not torch.Tensor:
+        tensor = tensor.detach()
+    if tensor.layout is torch.strided and 0 not in tensor.stride() and tensor.itemsize > 1:
+        return [(name, tensor)]
     if tensor.layout is torch.sparse_coo:
         return [(f"{name}.indices", tensor._indices()), (f"{name}.values", tensor._values())]
     if tensor.layout in (torch.sparse_csr, torch.sparse_bsr):

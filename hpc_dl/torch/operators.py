@@ -23,8 +23,9 @@ from typing import Any
 import torch
 
 from hpc_dl.comm import Op
-from hpc_dl.core.arrays import concatenate, from_host
+from hpc_dl.core.arrays import from_host
 from hpc_dl.core.dynamo import note_unknown_length
+from hpc_dl.torch.batch_statistics import moments_on_cpu
 from hpc_dl.torch.derivatives import NONLINEAR, check_scattered_gradient, nonlinear_gradient
 from hpc_dl.torch.memory import buffer_of, contiguous_copy
 from hpc_dl.torch.patches import (
@@ -144,9 +145,9 @@ def _allreduce(
 
 
 def _allgather(tensor: Tensor, name: str | None, set_id: int | None) -> Tensor:
-    parts = shared.allgather_parts_start(tensor, name, process_set_by_id(set_id)).wait()
-    _received.rows = from_host(concatenate(parts), tensor)
-    return torch.tensor([len(part) for part in parts], dtype=torch.int32, device="cpu")
+    rows = shared.allgather_rows_start(tensor, name, process_set_by_id(set_id)).wait()
+    _received.rows = from_host(rows.joined(), tensor)
+    return torch.tensor(rows.counts.tolist(), dtype=torch.int32, device="cpu")
 
 
 def _alltoall(
@@ -202,9 +203,13 @@ def _reducescatter(
 
 
 def _sum_in_step(tensor: Tensor, label: str, set_id: int | None) -> Tensor:
-    out = contiguous_copy(tensor)
-    shared.sum_in_step(process_set_by_id(set_id).group(), out, label)
+    buffer, out = buffer_of(contiguous_copy(tensor))
+    shared.sum_in_step(process_set_by_id(set_id).group(), buffer, label)
     return out
+
+
+def _batch_norm_moments(x: Tensor, eps: float, set_id: int | None) -> Tensor:
+    return torch.from_numpy(moments_on_cpu(x.detach(), eps, process_set_by_id(set_id)))
 
 
 # --- the shapes of the results --------------------------------------------------------------
@@ -212,6 +217,10 @@ def _sum_in_step(tensor: Tensor, label: str, set_id: int | None) -> Tensor:
 
 def _like(tensor: Tensor, *_: object) -> Tensor:
     return tensor.new_empty(tensor.shape)
+
+
+def _fake_moments(x: Tensor, *_: object) -> Tensor:
+    return x.new_empty(2 * x.shape[1] + 1, dtype=torch.float64)
 
 
 def _with_rows(tensor: Tensor, rows: int) -> Tensor:
@@ -367,4 +376,9 @@ _define(
     _reducescatter_gradient,
 )
 _define("sum_in_step(Tensor tensor, str label, int? set_id) -> Tensor", _sum_in_step, _like)
+_define(
+    "batch_norm_moments(Tensor x, float eps, int? set_id) -> Tensor",
+    _batch_norm_moments,
+    _fake_moments,
+)
 keep_collectives_in_order()

@@ -1,19 +1,21 @@
 """Synchronized batch normalization over the batches of all ranks.
 
-On an accelerator the layer makes one all-reduce in each direction. PyTorch all-gathers the
-statistics of every rank. Here they are summed in float64 instead, which is as accurate, sends the
-same few bytes at any world size, and lets a rank that has called ``join()`` take part with zeros.
+The layer makes one all-reduce in each direction. PyTorch all-gathers the statistics of every rank.
+Here they are summed in float64 instead, which is as accurate, sends the same few bytes at any world
+size, and lets a rank that has called ``join()`` take part with zeros.
 """
 
 import functools
 from typing import Any, NamedTuple
 
+import numpy as np
 import torch
 from torch.compiler import is_dynamo_compiling
 from torch.nn.modules.batchnorm import _BatchNorm
 
 from hpc_dl.comm import Op
 from hpc_dl.core.dynamo import inlined
+from hpc_dl.torch.batch_statistics import moments_on_cpu
 from hpc_dl.torch.collectives import allreduce, allreduce_
 from hpc_dl.torch.patches import constant_when_compiled
 from hpc_dl.world import ProcessSet, global_process_set, is_initialized
@@ -41,10 +43,11 @@ class SyncBatchNorm(_BatchNorm):
     ``C`` may differ between ranks, and a batch may be empty. Ranks that have called ``join()``
     contribute no samples.
 
-    On an accelerator the layer makes one all-reduce in forward and one in backward, never waits for
-    the device, and uses the fused kernels of ``torch.nn.SyncBatchNorm`` where they exist. Unlike
-    that class, it has derivatives of any order; a backward pass with ``create_graph=True`` makes
-    two more all-reduces.
+    The layer makes one all-reduce in forward and one in backward. On CPUs, forward makes a second
+    one if a mean is so large that the first has lost digits of the variance. On an accelerator the
+    layer never waits for the device, and uses the fused kernels of ``torch.nn.SyncBatchNorm`` where
+    they exist. Unlike that class, it has derivatives of any order; a backward pass with
+    ``create_graph=True`` makes two more all-reduces.
 
     Args:
         num_features: the number of channels, ``C``.
@@ -81,7 +84,9 @@ class SyncBatchNorm(_BatchNorm):
         use_batch = self.training or self.running_mean is None
         if not use_batch or not is_initialized() or self.process_set.size() == 1:
             return super().forward(input)
-        if not input.is_cpu and has_float64(input.device):
+        if input.is_cpu and not is_dynamo_compiling():
+            return self._forward_on_cpu(input)
+        if input.is_cpu or has_float64(input.device):
             output, moments = normalize(input, self.weight, self.bias, self.eps, self.process_set)
         else:
             moments = _differentiable_moments(input, self.process_set)
@@ -93,6 +98,30 @@ class SyncBatchNorm(_BatchNorm):
         if self.training and self.track_running_stats:
             self._track(*(moment.detach() for moment in moments))
         return output
+
+    def _forward_on_cpu(self, x: Tensor) -> Tensor:
+        wide = _dense(x.to(_wide(x)))
+        moments = moments_on_cpu(wide.detach(), self.eps, self.process_set)
+        samples = float(moments[-1])
+        mean, variance = torch.from_numpy(moments[:-1].reshape(2, -1)).to(wide.dtype)
+        weight, bias = (p if p is None else p.to(wide.dtype) for p in (self.weight, self.bias))
+        apply: Any = _NormalizeOnCpu.apply
+        output: Tensor = apply(
+            wide, weight, bias, mean, variance, samples, self.eps, self.process_set
+        )
+        if self.training and self.track_running_stats:
+            assert self.running_mean is not None
+            assert self.running_var is not None
+            assert self.num_batches_tracked is not None
+            self.num_batches_tracked.add_(1)
+            if samples:
+                factor = (
+                    1 / int(self.num_batches_tracked) if self.momentum is None else self.momentum
+                )
+                unbiased = variance * (samples / max(samples - 1, 1))
+                self.running_mean.lerp_(mean.to(self.running_mean.dtype), factor)
+                self.running_var.lerp_(unbiased.to(self.running_var.dtype), factor)
+        return output.to(x.dtype)
 
     def _track(self, mean: Tensor, variance: Tensor, samples: Tensor) -> None:
         assert self.running_mean is not None
@@ -160,7 +189,86 @@ def _differentiable_moments(x: Tensor, group: ProcessSet) -> Moments:
     return Moments(mean, squares / samples.clamp(min=1), samples)
 
 
-# --- accelerators -------------------------------------------------------------------------
+# --- CPUs ---------------------------------------------------------------------------------
+
+# Here a layer's time goes into dispatching operators. So the batch passes through few kernels, and
+# NumPy computes with the statistics. The all-reduces equal those of a compiled layer, because some
+# ranks may run compiled code while others have fallen back to eager code.
+
+
+class _NormalizeOnCpu(torch.autograd.Function):
+    """Like ``_Normalize``, with the kernels of plain batch norm, for tensors of one dtype."""
+
+    @staticmethod
+    def forward(
+        ctx: Any,
+        x: Tensor,
+        weight: Tensor | None,
+        bias: Tensor | None,
+        mean: Tensor,
+        variance: Tensor,
+        samples: float,
+        eps: float,
+        group: ProcessSet,
+    ) -> Tensor:
+        ctx.save_for_backward(x, weight, mean, variance)
+        ctx.samples = samples
+        ctx.eps = eps
+        ctx.group = group
+        if not x.numel():
+            return torch.empty_like(x)
+        return torch.native_batch_norm(x, weight, bias, mean, variance, False, 0.0, eps)[0]
+
+    @staticmethod
+    def backward(ctx: Any, grad: Tensor) -> Any:
+        x, weight, mean, variance = ctx.saved_tensors
+        needs_input, needs_weight, needs_bias = ctx.needs_input_grad[:3]
+        grad_input: Tensor | None = None
+        if torch.is_grad_enabled():  # create_graph=True
+            grad_input, grad_weight, grad_bias = _differentiable_gradients(
+                grad, x, weight, ctx.eps, ctx.group
+            )
+            grads = grad_weight if needs_weight else None, grad_bias if needs_bias else None
+            return grad_input, *grads, None, None, None, None, None
+        if x.numel():
+            _, grad_weight, grad_bias = torch.ops.aten.native_batch_norm_backward.default(
+                _dense(grad),
+                x,
+                weight,
+                mean,
+                variance,
+                None,
+                None,
+                False,
+                ctx.eps,
+                [False, True, True],
+            )
+        else:
+            grad_weight = torch.zeros_like(mean)
+            grad_bias = torch.zeros_like(mean)
+        if needs_input:
+            with np.errstate(all="ignore"):
+                std = np.sqrt(variance.numpy() + ctx.eps)
+                sums = np.concatenate([grad_bias.numpy(), grad_weight.numpy() * std])
+                GradientCollectives.record(ctx.group.process_set_id)
+                sum_in_step(ctx.group.group(), sums, "batch norm")
+                scale = 1 / std if weight is None else weight.detach().numpy() / std
+                shift, slope = sums.reshape(2, -1) * (scale / -max(ctx.samples, 1))
+                slope /= std
+            # The terms from the statistics are an affine function of the normalized input.
+            if x.numel():
+                affine = torch.from_numpy(slope), torch.from_numpy(shift)
+                grad_input = torch.native_batch_norm(
+                    x, *affine, mean, variance, False, 0.0, ctx.eps
+                )[0]
+                grad_input.addcmul_(grad, _by_channel(torch.from_numpy(scale), x))
+            else:
+                grad_input = torch.empty_like(x)
+        grads = grad_weight if needs_weight else None, grad_bias if needs_bias else None
+        return grad_input, *grads, None, None, None, None, None
+
+
+# --- accelerators and compiled code -------------------------------------------------------
 
 
 @constant_when_compiled
@@ -203,6 +311,11 @@ def normalize(
 
 def _moments(x: Tensor, eps: float, group: ProcessSet) -> Moments:
     channels = x.shape[1]
+    if x.is_cpu:  # A graph cannot branch on the sums, but an operator can.
+        from hpc_dl.torch.operators import ops
+
+        moments = ops.batch_norm_moments(x.to(_wide(x)), eps, group.process_set_id)
+        return Moments(moments[:channels], moments[channels:-1], moments[-1])
     if x.numel():
         if _is_fused(x):
             eps = eps or 1e-30  # Without any, the kernel returns 0 for a constant channel.

@@ -21,6 +21,7 @@ from waiting import wait_until
 from hpc_dl.comm import Communicator, Op, make
 from hpc_dl.comm.mpi.communicator import read_status
 from hpc_dl.comm.mpi.cuda import mpi_library
+from hpc_dl.comm.rows import Rows
 from hpc_dl.errors import HpcDlError, OptionError
 from hpc_dl.testing.conformance import CommunicatorConformance, PointToPointConformance
 from hpc_dl.testing.conformance.allreduce import AllreduceConformance
@@ -197,7 +198,7 @@ def test_many_ranks_take_no_turns(size):
 
     comm, x, counts = CountingMpi(size), np.ones(64, np.float32), np.full(size, 64)
     pairwise.allgather_rows(comm, comm, x, counts)
-    pairwise.alltoall_rows(comm, comm, [x] * size, counts, 64)
+    pairwise.alltoall_rows(comm, comm, Rows.of_parts([x] * size), counts, 64)
     assert comm.calls == {"Allgatherv": 1, "Alltoallv": 1}
 
 
@@ -226,6 +227,7 @@ class TestMoreThanMpiCounts(GathersConformance, PointToPointConformance):
     def comm(cls) -> Iterator[Communicator]:
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr("hpc_dl.comm.mpi.large_count.MAX_COUNT", 100)
+            patch.setattr("hpc_dl.comm.rows.SLOT_BYTES", 8)
             comm, _ = make("mpi")
             yield comm
             comm.close()

@@ -67,6 +67,15 @@ def test_dropout_batch_norm_and_a_partial_batch_equal_one_process(
     assert equal_on_all_ranks(net.get_weights())
 
 
+def test_variables_are_broadcast_together():
+    net = keras.Sequential([keras.Input((2,)), *[layers.Dense(2) for _ in range(10)]])
+    group = hvd.global_process_set.group()
+    before = group.calls
+    hvd.broadcast_variables(net.weights, 0)
+    assert group.calls - before == 2  # the comparison of the shapes, and one broadcast
+    assert equal_on_all_ranks(net.get_weights())
+
+
 class Doubled(keras.Sequential):
     """A stateless training step, as in the guides of keras.io."""
 

@@ -87,3 +87,33 @@ def test_halves_are_summed_in_float32(device):
 def test_too_few_dimensions():
     with pytest.raises(ValueError, match="2 dimensions"):
         hvd.SyncBatchNorm(3)(torch.zeros(3))
+
+
+@pytest.mark.parametrize(
+    ("dtype", "offset", "tolerance"),
+    [
+        *((torch.float32, offset, 1e-6) for offset in (0, 1e2, 1e4, 1e6)),
+        *((torch.float64, offset, 1e-12) for offset in (0, 10, 1e3)),
+        (torch.float64, 1e9, 1e-7),  # The ranks' means are rounded to 1e-7.
+    ],
+)
+def test_a_large_mean_costs_the_variance_no_digits(dtype, offset, tolerance):
+    total = rows_of(hvd.size() - 1).stop
+    noise = torch.randn(total, 8, 7, generator=torch.Generator().manual_seed(0), dtype=dtype)
+    data = noise + offset
+    layer = hvd.SyncBatchNorm(8, momentum=1.0).to(dtype)
+    layer(data[rows_of(hvd.rank())])
+    exact = (data.double() - offset).var((0, 2))
+    torch.testing.assert_close(layer.running_var.double(), exact, rtol=tolerance, atol=0)
+
+
+def test_empty_batches_and_joined_ranks_add_no_samples():
+    data = torch.randn(6, 3, generator=torch.Generator().manual_seed(0), dtype=torch.float64) + 1e3
+    expected = torch.nn.BatchNorm1d(3).double()(data)
+    layer = hvd.SyncBatchNorm(3).double()
+    for rows in [6, 6] if hvd.rank() == 0 else [0]:
+        x = data[:rows].clone().requires_grad_()
+        output = layer(x)
+        output.sum().backward()
+        torch.testing.assert_close(output, expected[:rows])
+    hvd.join()

@@ -6,7 +6,6 @@ them in place (``NodeCollectives``). Only the reduced shards cross the network, 
 """
 
 import functools
-import math
 import sys
 import time
 from collections.abc import Callable
@@ -16,7 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hpc_dl.comm.allreduce_by_shares import split_scale
-from hpc_dl.comm.kernels import scale_in_place
+from hpc_dl.comm.kernels import combine, scale_in_place
 from hpc_dl.comm.mailbox import message_too_long
 from hpc_dl.comm.mpi import internode_allreduce, large_count, pairwise
 from hpc_dl.comm.mpi.cuda import CudaMode, choose_cuda_mode
@@ -26,6 +25,7 @@ from hpc_dl.comm.mpi.library import MPI
 from hpc_dl.comm.mpi.native_allreduce import MPI_OPS, mpi_reduces
 from hpc_dl.comm.mpi.waiting import abandoned, wait_beside_training, wait_with_backoff
 from hpc_dl.comm.protocol import ANY, FEW_RANKS, Array, Op, Status, Work
+from hpc_dl.comm.rows import Rows, allgather_slots, alltoall_slots, row_bytes
 from hpc_dl.comm.shm import memory as node_memory
 from hpc_dl.comm.shm.collectives import SMALL_BYTES, STAGE_BYTES, NodeCollectives
 from hpc_dl.comm.shm.memory import CACHE_LINE
@@ -172,13 +172,21 @@ class MpiCommunicator(QuickSums, ThroughHost):
 
     # --- the other collectives ----------------------------------------------------
 
+    def allgather_rows(self, x: Array) -> Rows:
+        x = self._readable(x, "allgather")
+        rows: Rows = self._queue.run(self._watched("allgather", x, lambda: self._allgather_rows(x)))
+        return rows
+
     def _allgather(self, x: Array) -> list[Array]:
-        own_rows = len(x) if x.ndim else 1
-        counts = self._allgather_into_array(np.array([own_rows], np.int64)).ravel()
-        arrays = pairwise.allgather_rows(self._comm, self._pairs, x, counts)
         if x.ndim == 0:
-            return [array.reshape(()) for array in arrays]
-        return arrays
+            return [part.reshape(()) for part in self._allgather_rows(x.reshape(1)).parts()]
+        return self._allgather_rows(x).parts()
+
+    def _allgather_rows(self, x: Array) -> Rows:
+        counts, values = allgather_slots(x, self.size, self._allgather_into_array)
+        if values is not None:
+            return Rows(counts, values)
+        return pairwise.allgather_rows(self._comm, self._pairs, x, counts)
 
     def _broadcast(self, flat: Array, root: int) -> None:
         large_count.broadcast(self._comm, flat, root)
@@ -187,22 +195,50 @@ class MpiCommunicator(QuickSums, ThroughHost):
         for piece in large_count.pieces(flat):
             self._comm.Bcast(piece, root)
 
+    def alltoall_rows(self, x: Array, counts: Array) -> Rows:
+        sent = Rows(counts, self._readable(x, "alltoall"))
+        rows: Rows = self._queue.run(
+            self._watched("alltoall", x, lambda: self._alltoall_rows(sent))
+        )
+        return rows
+
     def _alltoall(self, parts: list[Array]) -> list[Array]:
-        sent = np.empty((self.size, 2), np.int64)
-        sent[:, 0] = [len(part) for part in parts]
-        sent[:, 1] = sent[:, 0].max()
-        received = np.empty_like(sent)
-        self._comm.Alltoall(sent, received)
-        counts = received[:, 0]
-        longest = int(received[:, 1].max())
-        return pairwise.alltoall_rows(self._comm, self._pairs, parts, counts, longest)
+        return self._alltoall_rows(Rows.of_parts(parts)).parts()
+
+    def _alltoall_rows(self, sent: Rows) -> Rows:
+        counts, longest, values = alltoall_slots(sent, int(sent.counts.max()), self._alltoall_table)
+        if values is not None:
+            return Rows(counts, values)
+        return pairwise.alltoall_rows(self._comm, self._pairs, sent, counts, longest)
+
+    def _alltoall_table(self, table: Array) -> Array:
+        received = np.empty_like(table)
+        self._comm.Alltoall([table, MPI.BYTE], [received, MPI.BYTE])
+        return received
+
+    def _reduce_scatter(self, x: Array, op: Op, scale: float) -> Array:
+        if not isinstance(x, np.ndarray):  # Over Horovod, it may be a device tensor.
+            return super()._reduce_scatter(x, op, scale)
+        rows, longer = divmod(len(x), self.size)
+        if self._sum_in_node is not None and not longer and x.nbytes > SMALL_BYTES:
+            # The staging area stays in cache, whereas received shards would fill fresh memory.
+            result = np.empty((rows, *x.shape[1:]), x.dtype)
+            self._shm.reduce_scatter(list(x.reshape(self.size, -1)), result.reshape(-1), op, scale)
+            return result
+        # The counts follow from the shape, which all ranks have.
+        counts = np.full(self.size, rows, np.int64)
+        counts[:longer] += 1
+        own = np.full(self.size, counts[self.rank])
+        sent = Rows(counts, x)
+        received = pairwise.alltoall_rows(self._comm, self._pairs, sent, own, int(counts[0]))
+        return combine(received.parts(), op, scale)
 
     def _alltoall_flat(self, x: Array, counts: Array) -> Array:
         sent = np.ascontiguousarray(counts, np.int64)
         received = np.empty_like(sent)
         self._comm.Alltoall(sent, received)
         result = np.empty((int(received.sum()), *x.shape[1:]), x.dtype)
-        with large_count.bytes_type(x.itemsize * math.prod(x.shape[1:])) as row:
+        with large_count.bytes_type(row_bytes(x)) as row:
             if row is not None:
                 self._comm.Alltoallv(
                     [x, (sent, np.cumsum(sent) - sent), row],
@@ -215,7 +251,7 @@ class MpiCommunicator(QuickSums, ThroughHost):
         if counts.sum() > large_count.MAX_COUNT:
             return super()._allgather_flat(x)
         result = np.empty((int(counts.sum()), *x.shape[1:]), x.dtype)
-        with large_count.bytes_type(x.itemsize * math.prod(x.shape[1:])) as row:
+        with large_count.bytes_type(row_bytes(x)) as row:
             if row is not None:
                 starts = np.cumsum(counts) - counts
                 self._comm.Allgatherv([x, len(x), row], [result, (counts, starts), row])

@@ -21,6 +21,7 @@ from hpc_dl.comm.mpi import large_count
 from hpc_dl.comm.mpi.library import MPI
 from hpc_dl.comm.mpi.waiting import wait_with_backoff
 from hpc_dl.comm.protocol import Array
+from hpc_dl.comm.rows import Rows, row_bytes
 
 #: Chunk size. Including its header, a chunk stays below Open MPI's eager limit of 64 KB for TCP.
 PIECE_BYTES = 60 * 1024
@@ -38,8 +39,8 @@ Counts = NDArray[np.int64]
 _unfinished: "set[Turns]" = set()
 
 
-def allgather_rows(comm: MPI.Comm, pairs: MPI.Comm | None, x: Array, counts: Counts) -> list[Array]:
-    """Return every rank's array, in rank order.
+def allgather_rows(comm: MPI.Comm, pairs: MPI.Comm | None, x: Array, counts: Counts) -> Rows:
+    """Return the rows of all ranks.
 
     Args:
         pairs: A duplicate of ``comm`` for pairwise messages, or None on a single node.
@@ -47,66 +48,58 @@ def allgather_rows(comm: MPI.Comm, pairs: MPI.Comm | None, x: Array, counts: Cou
         counts: Number of rows on each rank.
     """
     everyone = np.empty((int(counts.sum()), *x.shape[1:]), x.dtype)
-    parts = np.split(everyone, np.cumsum(counts)[:-1])
+    received = Rows(counts, everyone)
     if pairs is not None and comm.size <= MAX_RANKS and everyone.nbytes >= LARGE_BYTES:
-        alltoall(pairs, [x] * comm.size, parts)
-        return parts
+        alltoall(pairs, [x] * comm.size, received.parts())
+        return received
     if len(everyone) > large_count.MAX_COUNT:
+        parts = received.parts()
         parts[comm.rank][...] = x
         for root, part in enumerate(parts):
             large_count.broadcast(comm, part.reshape(-1), root)
-        return parts
-    with large_count.bytes_type(x.itemsize * int(np.prod(x.shape[1:]))) as row:
+        return received
+    with large_count.bytes_type(row_bytes(x)) as row:
         if row is not None:
-            starts = np.cumsum(counts) - counts
-            comm.Allgatherv([x, int(counts[comm.rank]), row], [everyone, (counts, starts), row])
-    return parts
+            comm.Allgatherv([x, len(x), row], [everyone, counts, row])
+    return received
 
 
 def alltoall_rows(
-    comm: MPI.Comm, pairs: MPI.Comm | None, parts: list[Array], counts: Counts, longest: int
-) -> list[Array]:
-    """Send ``parts[i]`` to rank ``i``, and return the received arrays in rank order.
+    comm: MPI.Comm, pairs: MPI.Comm | None, sent: Rows, counts: Counts, longest: int
+) -> Rows:
+    """Send each rank its rows, and return the received ones.
 
     Args:
         pairs: See ``allgather_rows``.
         counts: Number of rows that each rank sends to this one.
         longest: Maximum number of rows that any rank sends to any other.
     """
-    shape = parts[0].shape[1:]
-    dtype = parts[0].dtype
-    incoming = np.empty((int(counts.sum()), *shape), dtype)
-    received = np.split(incoming, np.cumsum(counts)[:-1])
+    like = sent.example
+    received = Rows(counts, np.empty((int(counts.sum()), *like.shape[1:]), like.dtype))
     if pairs is not None and comm.size <= MAX_RANKS:
-        alltoall(pairs, parts, received)
+        alltoall(pairs, sent.parts(), received.parts())
         return received
     step = large_count.MAX_COUNT // comm.size
-    with large_count.bytes_type(dtype.itemsize * int(np.prod(shape))) as row:
+    with large_count.bytes_type(row_bytes(like)) as row:
         if row is None:
             return received
         if longest <= step:
-            _alltoallv(comm, parts, received, incoming, row)
+            comm.Alltoallv([sent.joined(), sent.counts, row], [received.joined(), counts, row])
             return received
         for start in range(0, longest, step):
-            piece = slice(start, start + step)
-            targets = [part[piece] for part in received]
-            landing = np.concatenate(targets)
-            _alltoallv(comm, [part[piece] for part in parts], targets, landing, row)
-            ends = np.cumsum([len(part) for part in targets])
-            for part, landed in zip(targets, np.split(landing, ends[:-1]), strict=True):
+            outgoing, targets = (
+                Rows.of_parts([part[start : start + step] for part in rows.parts()])
+                for rows in (sent, received)
+            )
+            landing = targets.joined()
+            comm.Alltoallv(
+                [outgoing.joined(), outgoing.counts, row], [landing, targets.counts, row]
+            )
+            for part, landed in zip(
+                targets.parts(), Rows(targets.counts, landing).parts(), strict=True
+            ):
                 part[...] = landed
     return received
-
-
-def _alltoallv(
-    comm: MPI.Comm, parts: list[Array], targets: list[Array], landing: Array, row: MPI.Datatype
-) -> None:
-    """Receive into the contiguous ``landing``; ``targets`` only supply the row counts."""
-    sent, received = (np.array([len(part) for part in x], np.int64) for x in (parts, targets))
-    comm.Alltoallv(
-        [np.concatenate(parts), (sent, np.cumsum(sent) - sent), row],
-        [landing, (received, np.cumsum(received) - received), row],
-    )
 
 
 def alltoall(comm: MPI.Comm, outgoing: Sequence[Array], incoming: Sequence[Array]) -> None:
