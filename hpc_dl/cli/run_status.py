@@ -23,7 +23,7 @@ from hpc_dl.cli.run_health import (
     running_ledgers,
 )
 from hpc_dl.core.files import replace_file
-from hpc_dl.core.json_lines import parse_object, read_tails
+from hpc_dl.core.json_lines import parse_lines, parse_object, read_tails
 from hpc_dl.core.processes import start_time
 from hpc_dl.core.run_files import summary_of
 from hpc_dl.core.text import abridged, plural
@@ -246,9 +246,15 @@ def progress(folder: Path, running: bool) -> str:
 
 def _last_step(folder: Path) -> str:
     """Describe the step of a run's last metrics, or return an empty string if there are none."""
-    tails = read_tails(folder / METRICS, parse_object)
-    records = next((records for records, _ in tails if records), None)
-    if records is None or "step" not in records[-1]:
+    records: list[dict[str, object]] = []
+    is_whole = True
+    for lines, is_whole in read_tails(folder / METRICS, bytes):  # noqa: B007
+        # The last few records show whether the last one has a count of its own.
+        if records := parse_lines(lines[-32:], parse_object):
+            break
+    if not records:
+        return "" if is_whole else f"the end of {folder / METRICS} is damaged"
+    if "step" not in records[-1]:
         return ""
     epoch = records[-1].get("epoch")
     return ("" if epoch is None else f"epoch {epoch}, ") + f"step {training_steps(records)[-1]:,}"

@@ -4,11 +4,13 @@ A few ranks of each start write one each (`hpc_dl.health.accounting`), and `hpc_
 adds them up. A ledger has a bounded size however long the rank runs. All times are Unix times.
 """
 
+import functools
 import json
 import math
 import time
 from collections.abc import Sequence
 from contextlib import suppress
+from itertools import chain, starmap
 from pathlib import Path
 from typing import NamedTuple
 
@@ -73,13 +75,16 @@ class Ledger(NamedTuple):
 
     def between(self, begin: float, end: float) -> LedgerInterval:
         """Return the totals of a period, assuming constant rates within each interval."""
-        totals, since = [0.0] * (len(LedgerInterval._fields) - 1), self.first_step or 0.0
+        rows: list[Sequence[float]] = [LedgerInterval(end)]
+        since = self.first_step or 0.0
         for interval in self.intervals:
-            overlap = min(end, interval.end) - max(begin, since)
-            if overlap > 0:
+            if begin <= since < interval.end <= end:
+                rows.append(interval)
+            elif (overlap := min(end, interval.end) - max(begin, since)) > 0:
                 part = overlap / (interval.end - since)
-                totals = [total + part * x for total, x in zip(totals, interval[1:], strict=True)]
+                rows.append([part * x for x in interval])
             since = interval.end
+        _, *totals = map(sum, zip(*rows, strict=True))
         return LedgerInterval(end, *totals)
 
     @property
@@ -148,6 +153,8 @@ def read_ledgers(run: Path) -> list[Ledger]:
     return sorted(found, key=lambda ledger: ledger.began)
 
 
+# A run's state, starts and goodput each read its ledgers, which nobody changes afterwards.
+@functools.lru_cache(maxsize=64)
 def _decode(text: str) -> Ledger:
     known = {name: value for name, value in json.loads(text).items() if name in Ledger._fields}
     ledger = Ledger(**known)
@@ -156,10 +163,13 @@ def _decode(text: str) -> Ledger:
     for name in ("began", "time", "nodes", "ranks_per_node", *numbers):
         if not 0 < getattr(ledger, name) < math.inf:
             raise ValueError(f"{name} is not a positive number")
+    values = list(chain.from_iterable(ledger.intervals))
+    _finite(min(values, default=0.0))
+    _finite(sum(values, 0.0))  # A NaN or an infinity anywhere shows in the sum.
     return ledger._replace(
         rank=int(ledger.rank),
         host=str(ledger.host),
-        intervals=[LedgerInterval(*map(_finite, row)) for row in ledger.intervals],
+        intervals=list(starmap(LedgerInterval, ledger.intervals)),
         sizes=[(_finite(at), int(size)) for at, size in ledger.sizes],
         saves=[(_finite(at), int(step)) for at, step in ledger.saves],
         restores=[(_finite(at), int(step)) for at, step in ledger.restores],
