@@ -22,6 +22,7 @@ from typing import Any, TypeVar
 import numpy as np
 import tensorflow as tf
 from tensorflow.core.framework.attr_value_pb2 import AttrValue
+from tensorflow.python.eager import record
 from tensorflow.python.ops.resource_variable_ops import ResourceVariable
 
 from hpc_dl import errors
@@ -48,9 +49,21 @@ def without_autograph(function: F) -> F:
 
 
 def with_gradient(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Apply ``tf.custom_gradient``, with a typed signature."""
-    wrapped: Callable[..., Any] = tf.custom_gradient(function)
-    return wrapped
+    """Apply ``tf.custom_gradient`` to a function that returns a tensor or a tuple of them.
+
+    It takes longer than a small collective, so an eager call that no tape records goes without it.
+    """
+
+    def run(*inputs: Any) -> Any:
+        if not tf.executing_eagerly() or record.could_possibly_record():
+            return tf.custom_gradient(function)(*inputs)
+        outputs, _ = function(*inputs)
+        # As in `tf.custom_gradient`, this moves the results from the host to the default device.
+        if isinstance(outputs, tuple):
+            return tuple([tf.raw_ops.Identity(input=x) for x in outputs])
+        return tf.raw_ops.Identity(input=outputs)
+
+    return run
 
 
 def call(
@@ -78,7 +91,8 @@ def call(
     check_context()
     if tf.executing_eagerly():
         try:
-            results = function(*(np.asarray(tf.convert_to_tensor(t).numpy()) for t in tensors))
+            given = (t if isinstance(t, tf.Tensor) else tf.convert_to_tensor(t) for t in tensors)
+            results = function(*(np.asarray(t.numpy()) for t in given))
         except HpcDlError as error:
             raise as_tensorflow(error).with_traceback(error.__traceback__) from None
         return [

@@ -224,6 +224,20 @@ def test_second_derivatives_equal_one_process(mode, name):
     np.testing.assert_allclose(found, second(alone, x)[rank], rtol=1e-9)
 
 
+def test_an_eager_call_prepares_its_gradient_only_for_a_tape(monkeypatch):
+    prepared = []
+    custom_gradient = tf.custom_gradient
+    monkeypatch.setattr(tf, "custom_gradient", lambda f: prepared.append(f) or custom_gradient(f))
+    x = tf.ones(2)
+    np.testing.assert_array_equal(hvd.broadcast(hvd.allreduce(x), 0), x)
+    assert not prepared
+    with tf.GradientTape() as tape:
+        tape.watch(x)
+        y = hvd.allreduce(x)
+    assert prepared
+    np.testing.assert_array_equal(tape.gradient(y, x), x)
+
+
 def test_collectives_of_a_graph_keep_the_order_of_the_program():
     """Without dependencies between them, each rank could run them in another order."""
     weight = tf.Variable(1.0)
