@@ -12,7 +12,8 @@ hosts, data survives a power failure after ``fsync``, and close-to-open consiste
 import logging
 import os
 import re
-from collections.abc import Container, Iterable, Sequence
+from collections import Counter
+from collections.abc import Callable, Container, Iterable, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -111,6 +112,8 @@ class Store:
         self._writing: set[Path] = set()
         self._kinds: dict[Path, tuple[bytes, _Kind]] = {}
         """The hash and the kind of each decoded or written manifest."""
+        self._decoded: tuple[bytes, Manifest] | None = None
+        """The hash and the content of the last decoded manifest, which a resume asks for again."""
 
     def named(self, name: str) -> "Store":
         """Return the directory of the checkpoint with a name, which need not exist yet.
@@ -193,6 +196,7 @@ class Store:
             ) from error
         write_durably(folder / MANIFEST, [text])
         self._kinds[folder] = xxhash.xxh3_128_digest(text), _Kind.of(manifest)
+        self._decoded = None
         self._writing.discard(folder)
         return Entry(manifest.step, _numbers(folder)[0], folder, manifest)
 
@@ -216,20 +220,34 @@ class Store:
                 break
             self.discard(folder)
 
-    def contents(self) -> Contents:
-        """Read the manifests of all checkpoints.
+    def contents(
+        self,
+        until: Callable[[Entry], bool] | None = None,
+        among: Callable[[int, int], bool] | None = None,
+    ) -> Contents:
+        """Read the manifests, newest first. A directory may have thousands.
+
+        Args:
+            until: Stop after the first complete checkpoint for which this is true.
+            among: Selects the directories to read, given the number of the save and the step.
 
         Raises:
             CheckpointError: The directory cannot be read.
         """
         found = Contents([], {}, [])
-        for _, _, folder in self._folders():
+        for attempt, step, folder in self._folders():
+            if among is not None and not among(attempt, step):
+                continue
             try:
-                found.complete.append(_entry(folder))
+                found.complete.append(self._entry(folder))
             except FileNotFoundError:
                 found.unfinished.append(folder)
             except CheckpointError as error:
                 found.unreadable[folder] = error
+            else:
+                if until is not None and until(found.complete[-1]):
+                    return found
+        self._decoded = None
         return found
 
     def entry(self, folder: Path, text: bytes | None = None) -> Entry:
@@ -239,21 +257,44 @@ class Store:
             CheckpointError: Its manifest is missing, damaged or too new.
         """
         try:
-            return _entry(folder, text)
+            return self._entry(folder, text)
         except OSError as error:
             raise disk_error("read", folder / MANIFEST, error) from error
+        finally:
+            self._decoded = None  # This is the last use in a resume, and it may be large.
 
-    def entries(self) -> list[Entry]:
-        """Return the complete checkpoints, newest first.
+    def _entry(self, folder: Path, text: bytes | None = None) -> Entry:
+        try:
+            text = read_file(folder / MANIFEST) if text is None else text
+            digest = xxhash.xxh3_128_digest(text)
+            decoded = self._decoded
+            if decoded is None or decoded[0] != digest:
+                decoded = self._decoded = digest, Manifest.decode(text)
+        except MemoryError as error:  # It may be intact, so it must not be skipped as damaged.
+            raise StorageError(f"{folder / MANIFEST} does not fit in memory") from error
+        except StorageError:
+            raise
+        except CheckpointError as error:
+            raise CheckpointError(f"{folder}: {error}") from error
+        manifest = decoded[1]
+        self._kinds[folder] = digest, _Kind.of(manifest)
+        return Entry(manifest.step, _numbers(folder)[0], folder, manifest)
+
+    def entries(self, until: Callable[[Entry], bool] | None = None) -> list[Entry]:
+        """Return the complete checkpoints, newest first; see `contents` for ``until``.
 
         Raises:
             CheckpointError: The directory or its newest manifest cannot be read.
         """
-        found = self.contents()
+        found = self.contents(until)
         for attempt, _, error in found.inaccessible():
             if not found.complete or attempt > found.complete[0].attempt:
                 raise error
         return found.complete
+
+    def newest(self) -> Entry | None:
+        """Return the first of the `entries`, if any, without reading the others."""
+        return next(iter(self.entries(until=lambda _: True)), None)
 
     def verify(
         self,
@@ -303,6 +344,9 @@ class Store:
         finite ones. The newest checkpoint is kept in either case, for debugging. A checkpoint that
         cannot be read is kept, and does not count either. Named checkpoints are never removed.
 
+        The only checkpoint of a step that is kept forever is not read once ``keep`` newer steps are
+        known. It then does not count among the explicit saves, and stays even if it is damaged.
+
         Args:
             keep: The number of checkpointed steps to keep, or None to keep all.
             spare: Additional steps to keep, because they are being read.
@@ -316,9 +360,20 @@ class Store:
         complete: list[tuple[int, Path, _Kind]] = []
         damaged = []
         old = []
-        for attempt, step, folder in self._folders():
+        folders = self._folders()
+        saves = Counter(step for _, step, _ in folders)
+        finite_steps: set[int] = set()
+        for attempt, step, folder in folders:
+            is_forever = keep is None or (
+                _is_multiple(step, keep_every) and len(finite_steps) >= keep
+            )
+            if is_forever and saves[step] == 1:
+                with without_waiting():
+                    if folder not in self._writing and _has_no_manifest(folder):
+                        old.append(folder)
+                continue
             try:
-                complete.append((step, folder, self._kind(folder)))
+                kind = self._kind(folder)
             except FileNotFoundError:
                 if folder not in self._writing:
                     old.append(folder)
@@ -326,6 +381,10 @@ class Store:
                 log.warning("%s", error)
             except CheckpointError:
                 damaged.append((attempt, step, folder))
+            else:
+                complete.append((step, folder, kind))
+                if kind.is_finite:
+                    finite_steps.add(step)
         of_step: dict[tuple[int, bool], Path] = {}
         explicit: dict[int, Path] = {}
         for step, folder, kind in complete:
@@ -335,7 +394,7 @@ class Store:
         newest = [folder for (_, finite), folder in of_step.items() if finite or keep is None][
             :keep
         ]
-        oldest = min((_numbers(folder)[0] for folder in newest), default=0)
+        oldest = min((_numbers(folder)[0] for folder in newest), default=0) if keep else 0
         stay = {*newest, *(folder for _, folder, _ in complete[: 1 if keep else 0])}
         stay.update(list(explicit.values())[:keep])
         stay |= {folder for (step, _), folder in of_step.items() if _is_multiple(step, keep_every)}
@@ -427,18 +486,6 @@ def _list(folder: Path) -> list[Path]:
         return []
     except OSError as error:
         raise disk_error("read", folder, error) from error
-
-
-def _entry(folder: Path, text: bytes | None = None) -> Entry:
-    try:
-        manifest = Manifest.decode(read_file(folder / MANIFEST) if text is None else text)
-    except MemoryError as error:  # It may be intact, so it must not be skipped as damaged.
-        raise StorageError(f"{folder / MANIFEST} does not fit in memory") from error
-    except StorageError:
-        raise
-    except CheckpointError as error:
-        raise CheckpointError(f"{folder}: {error}") from error
-    return Entry(manifest.step, _numbers(folder)[0], folder, manifest)
 
 
 def _has_no_manifest(folder: Path) -> bool:

@@ -18,6 +18,8 @@ NO_LOCKS = frozenset({errno.ENOLCK, errno.ENOSYS, errno.ENOTSUP, 524})
 _SYNC_NOT_NEEDED = {errno.EINVAL, errno.ENOTSUP}
 #: The size limit of a manifest, in bytes. Real ones take a few hundred bytes per rank or shard.
 LARGEST_MANIFEST = 800_000_000
+#: The disk begins to write a durable file whenever this many more bytes are in the page cache.
+_WRITEBACK_BYTES = 8 << 20
 
 
 def read_bounded(path: Path, limit: int) -> bytes:
@@ -80,10 +82,15 @@ def replace_file(
         try:
             if mode is not None:  # The umask may have cleared some bits.
                 os.fchmod(descriptor, mode)
+            begun = written = 0
             for piece in content:
                 rest = memoryview(piece).cast("B")
+                written += len(rest)
                 while rest:
                     rest = rest[os.write(descriptor, rest) :]
+                if durable and written - begun >= _WRITEBACK_BYTES:
+                    _begin_writeback(descriptor, begun, written - begun)
+                    begun = written
             if durable:
                 os.fsync(descriptor)
         finally:
@@ -95,6 +102,15 @@ def replace_file(
         raise
     if durable:
         sync_folder(path.parent)
+
+
+def _begin_writeback(descriptor: int, offset: int, length: int) -> None:
+    """Let the disk work while the next bytes are copied, instead of only during ``fsync``.
+
+    For this advice, Linux begins to write the dirty pages, and neither waits for nor drops them.
+    """
+    with suppress(AttributeError, OSError):  # It is only a hint, which not every system takes.
+        os.posix_fadvise(descriptor, offset, length, os.POSIX_FADV_DONTNEED)
 
 
 def sync_folder(path: Path) -> None:

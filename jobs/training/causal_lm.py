@@ -75,7 +75,7 @@ def saved_by_transformers(run: Path) -> bool | None:
     found: bool | None = None
     if world.rank() == 0:
         with suppress(CheckpointError):  # The session reports an unreadable directory.
-            if entries := Store(run / CHECKPOINTS).entries():
+            if entries := Store(run / CHECKPOINTS).entries(until=lambda _: True):
                 found = bool(entries[0].manifest.facts.get(MODELS_KEY))
     agreed: tuple[bool | None] = world.broadcast_object((found,))
     return agreed[0]

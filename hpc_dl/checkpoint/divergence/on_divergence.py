@@ -22,6 +22,7 @@ from hpc_dl.checkpoint.divergence.unsaved_state import (
 from hpc_dl.checkpoint.saving.save_session import SaveSession
 from hpc_dl.checkpoint.saving.shutdown import Shutdown
 from hpc_dl.checkpoint.state.tracked import TrackedObjects
+from hpc_dl.checkpoint.store import Entry
 from hpc_dl.errors import CheckpointError, Interrupted, OptionError, TrainingDivergedError
 from hpc_dl.observe.divergence import Divergence
 
@@ -221,8 +222,12 @@ class DivergenceHandler:
         """Remove the shared checkpoints that include a step, and return the step of the last."""
         store = self._session.writer.destination.store
         store.discard_newest(range(offending, self._session.last_step + 1))
-        for entry in store.entries():
-            if entry.step < offending and entry.manifest.divergence is None:
+
+        def is_good(entry: Entry) -> bool:
+            return entry.step < offending and entry.manifest.divergence is None
+
+        for entry in store.entries(until=is_good):
+            if is_good(entry):
                 return entry.step
         raise CheckpointError(f"{store.root} has no checkpoint before step {offending}")
 

@@ -15,6 +15,8 @@ FACTORIES = {
     kind.__name__: kind
     for kind in (bool, int, float, str, list, tuple, dict, set, deque, OrderedDict, Counter)
 }
+#: The containers whose keys are positions.
+_SEQUENCES = (list, tuple, deque)
 
 
 @dataclass(frozen=True)
@@ -32,19 +34,25 @@ def items_of(x: Any) -> Iterable[tuple[Any, Any]] | None:
     """Return the keys or indices of a dict, list, tuple or deque with their values, else None."""
     if isinstance(x, dict):
         return x.items()
-    if isinstance(x, list | tuple | deque) and not isinstance(x, TensorShard):
+    if isinstance(x, _SEQUENCES) and not isinstance(x, TensorShard):
         return enumerate(x)
     return None
 
 
 def map_values(convert: Callable[[Any], Any], x: Any) -> Any:
     """Return a container like ``x`` with converted values; any other object is returned as is."""
+    if type(x) is dict:
+        return {key: convert(value) for key, value in x.items()}
+    if type(x) is list:
+        return list(map(convert, x))
     items = items_of(x)
     return x if items is None else like(x, {key: convert(value) for key, value in items})
 
 
 def like(x: Any, items: dict[Any, Any]) -> Any:
     """Return a container of the standard type of ``x``, given its new `items_of`."""
+    if type(x) is dict:
+        return items
     if isinstance(x, defaultdict):
         return defaultdict(x.default_factory, items)
     if isinstance(x, dict):

@@ -26,6 +26,9 @@ Chunks = Iterable[bytes | memoryview]
 #: Bytes to hash and write at a time. It is large because a thread may wait for the GIL after each
 #: chunk.
 PIECE = 8 << 20
+#: Shorter chunks are copied together and written at once, which saves system calls.
+_SHORT_CHUNK = 1 << 16
+_JOINED_BYTES = 1 << 20
 
 #: Advice for the user, by errno.
 _REMEDIES = {
@@ -123,9 +126,9 @@ def write_durably(path: Path, chunks: Chunks | Callable[[], Chunks]) -> Written:
 
     Args:
         path: The file to create or replace. It must have no other writer.
-        chunks: Its content, as contiguous buffers of any size, which are not copied. To stream
-            them, pass a function that returns an iterator: a bare iterator cannot be read again
-            after a brief fault.
+        chunks: Its content, as contiguous buffers of any size; only short ones are copied. To
+            stream them, pass a function that returns an iterator: a bare iterator cannot be read
+            again after a brief fault.
 
     Raises:
         CheckpointError: The file cannot be written. No partial file remains.
@@ -136,8 +139,7 @@ def write_durably(path: Path, chunks: Chunks | Callable[[], Chunks]) -> Written:
 
         def pieces() -> Iterator[memoryview]:
             nonlocal total
-            for chunk in chunks() if callable(chunks) else chunks:
-                view = memoryview(chunk).cast("B")
+            for view in _joined(chunks() if callable(chunks) else chunks):
                 total += len(view)
                 for start in range(0, len(view), PIECE):
                     piece = view[start : start + PIECE]
@@ -151,6 +153,22 @@ def write_durably(path: Path, chunks: Chunks | Callable[[], Chunks]) -> Written:
         return write() if isinstance(chunks, Iterator) else retry(write, path)
     except OSError as error:
         raise disk_error("write", path, error) from error
+
+
+def _joined(chunks: Chunks) -> Iterator[memoryview]:
+    """Yield the same bytes, with consecutive short chunks joined."""
+    short = bytearray()
+    for chunk in chunks:
+        view = memoryview(chunk).cast("B")
+        is_short = len(view) < _SHORT_CHUNK
+        if is_short:
+            short += view
+        if not is_short or len(short) >= _JOINED_BYTES:
+            yield memoryview(short)
+            short = bytearray()
+        if not is_short:
+            yield view
+    yield memoryview(short)
 
 
 class OpenFile:
@@ -169,6 +187,13 @@ class OpenFile:
 
     def read_at(self, target: memoryview, offset: int) -> int:
         """Fill ``target`` from an offset, and return the number of bytes; fewer at the end."""
+        # For a small tensor, preparing to retry costs more than the read.
+        if self._file is not None and len(target) < _SHORT_CHUNK:
+            try:
+                if os.preadv(self._file.fileno(), [target], offset) == len(target):
+                    return len(target)
+            except OSError:
+                self.close()
 
         def read(descriptor: int) -> int:
             done = 0

@@ -1,5 +1,6 @@
 """Store any torch tensor as dense arrays in C order: strided, sparse, quantized or nested ones."""
 
+import functools
 import math
 import sys
 from collections.abc import Sequence
@@ -15,7 +16,8 @@ _ARRAY_TYPES = {
 }
 
 
-def c_strides(shape: Sequence[int]) -> tuple[int, ...]:
+@functools.lru_cache(1024)
+def c_strides(shape: tuple[int, ...]) -> tuple[int, ...]:
     """Return the strides of a shape in C order, in elements.
 
     >>> c_strides((2, 3, 4))
@@ -34,7 +36,8 @@ def strides_of(x: Any) -> tuple[int, ...] | None:
     torch = sys.modules.get("torch")
     if torch is None or not isinstance(x, torch.Tensor) or x.numel() < 2:
         return None
-    return None if x.stride() == c_strides(x.shape) else tuple(x.stride())
+    strides = x.stride()
+    return None if strides == c_strides(x.shape) else tuple(strides)
 
 
 def with_strides(x: Any, strides: Sequence[int] | None, device: Any = None) -> Any:
@@ -43,17 +46,33 @@ def with_strides(x: Any, strides: Sequence[int] | None, device: Any = None) -> A
         return np.array(x, order="C" if strides is None else "F")
     strides = c_strides(x.shape) if strides is None else strides
     result = x.new_empty_strided(x.shape, strides, device=device or x.device)
+    if all(strides):
+        return result.copy_(x)
     # torch refuses to write to an expanded dimension, whose elements share their memory.
     once = tuple(slice(None if step else 1) for step in strides)
     result[once].copy_(x[once])
     return result
 
 
+def is_one_array(x: Any) -> bool:
+    """Return whether a torch tensor is dense, with values of a dtype that an array can have."""
+    return (
+        x.layout is sys.modules["torch"].strided
+        and _is_array_type(x.dtype)
+        and not (x.is_meta or x.is_nested or hasattr(x, "__tensor_flatten__"))
+    )
+
+
+@functools.cache
+def _is_array_type(dtype: object) -> bool:
+    name = str(dtype).removeprefix("torch.")
+    return name in _ARRAY_TYPES or name.startswith("float8")
+
+
 def take_apart(x: Any) -> tuple[list[Any], dict[str, Any]] | None:
     """Return the description and the dense components of a tensor that is not one array."""
     torch = sys.modules["torch"]
     dtype, layout = (str(name).removeprefix("torch.") for name in (x.dtype, x.layout))
-    is_array = dtype in _ARRAY_TYPES or dtype.startswith("float8")
     if x.is_meta or hasattr(x, "__tensor_flatten__"):
         return None
     if x.is_nested:
@@ -69,7 +88,7 @@ def take_apart(x: Any) -> tuple[list[Any], dict[str, Any]] | None:
             "values": x.values(),
         }
         return [layout, list(x.shape)], parts
-    if layout != "strided" or is_array:
+    if layout != "strided" or _is_array_type(x.dtype):
         return None
     if not x.is_quantized:
         return ["bits", dtype], {"values": x.detach().view(getattr(torch, f"int{8 * x.itemsize}"))}

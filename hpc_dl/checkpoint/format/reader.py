@@ -11,12 +11,14 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpc_dl.checkpoint.format.containers import items_of, map_values
+from hpc_dl.checkpoint.format.garbage import collection_paused
 from hpc_dl.checkpoint.format.layouts import TensorComponents, c_strides
 from hpc_dl.checkpoint.format.manifest import Manifest
 from hpc_dl.checkpoint.format.shards import OWN, open_shard, part_name, piece_name, read_structure
 from hpc_dl.checkpoint.format.tensors import Array, TensorFile, Type, type_of
 from hpc_dl.checkpoint.format.tree import Flat, tensor_of, tensor_paths, unflatten
-from hpc_dl.core.arrays import StoredTensor, TensorShard
+from hpc_dl.core.arrays import TensorShard
+from hpc_dl.core.arrays.layout import ALIGNMENT
 from hpc_dl.errors import CheckpointError
 
 #: The default number of files to keep open.
@@ -94,11 +96,13 @@ class CheckpointFiles:
         self._open.move_to_end(number)
         return self._open[number]
 
+    @collection_paused()
     def state(self, rank: int) -> Any:
         """Return the nested state of a rank that saved, with a `TensorInFiles` for each tensor."""
         what = f"the state in {self._folder / self.manifest.files[rank].name}"
         return unflatten(read_structure(self.file(rank)), _Tensors(self, rank), what=what)
 
+    @collection_paused()
     def union(self) -> Any:
         """Return the nested state with the entries of all ranks, or None if all have the same."""
         what = f"the state in the manifest of {self._folder}"
@@ -201,8 +205,9 @@ class _Tensors(Mapping[Any, "TensorInFiles"]):
         return sum(1 for _ in self)
 
 
-@dataclass(frozen=True, eq=False)
-class TensorInFiles(StoredTensor):
+# It is neither frozen nor derived from the protocol: both slow down every use of every tensor.
+@dataclass(eq=False, slots=True)
+class TensorInFiles:
     """A `StoredTensor` that reads the requested box from a checkpoint's files."""
 
     shape: tuple[int, ...]
@@ -220,7 +225,16 @@ class TensorInFiles(StoredTensor):
 
     def of_kind(self, kind: str, strides: tuple[int, ...] | None = None) -> "TensorInFiles":
         """Return a copy that is restored as ``kind``, "array" or "torch", with these strides."""
-        return replace(self, kind=kind, strides=strides)
+        return TensorInFiles(
+            self.shape, self.dtype, self.boxes, self.files, kind, self.is_divided, self.key, strides
+        )
+
+    def allocate(self, shape: tuple[int, ...]) -> Array:
+        """Return an array for a block. For torch, it is aligned as torch's own tensors are."""
+        if self.kind != "torch":
+            return np.empty(shape, self.dtype)
+        memory = np.empty(math.prod(shape) * self.dtype.itemsize + ALIGNMENT, np.uint8)
+        return np.ndarray(shape, self.dtype, memory, -memory.ctypes.data % ALIGNMENT)
 
     def restore(self) -> Any:
         """Read the full tensor, as the type that was saved."""
@@ -229,20 +243,26 @@ class TensorInFiles(StoredTensor):
     def read(
         self, offsets: Sequence[int] | None = None, shape: Sequence[int] | None = None
     ) -> Array:
+        """Read the block at ``offsets`` into a new array; by default the full tensor."""
         begin = tuple(offsets) if offsets is not None else (0,) * len(self.shape)
         lengths = tuple(shape) if shape is not None else self.shape
-        if len(begin) != len(self.shape) or any(
-            not 0 <= first <= first + length <= whole
-            for first, length, whole in zip(begin, lengths, self.shape, strict=True)
-        ):
+        is_whole = offsets is None and shape is None
+        if not is_whole and not _is_inside(begin, lengths, self.shape):
             raise CheckpointError(
                 f"a block of shape {list(lengths)} at offsets {list(begin)} is out of bounds for "
                 f"a tensor of shape {list(self.shape)}"
             )
-        if expected := self.files.prefetched.get(WantedBox(self, begin, lengths).key):
+        prefetched = self.files.prefetched
+        if prefetched and (expected := prefetched.get(WantedBox(self, begin, lengths).key)):
             result = expected.pop()
             return result.copy() if expected else result
-        result = np.empty(lengths, self.dtype)
+        result = self.allocate(lengths)
+        boxes = self.boxes(begin, lengths) if is_whole and not self.is_divided else ()
+        if len(boxes) == 1 and boxes[0].shape == lengths:  # Most tensors need no plan.
+            elements = result.reshape(-1)
+            for file, name, first, count in boxes[0].segments:
+                self.files.file(file).read_elements(name, 0, elements[first : first + count])
+            return result
         for file, name, first, target, then in self.plan_reads(begin, result):
             self.files.file(file).read_elements(name, first, target)
             then()
@@ -252,6 +272,9 @@ class TensorInFiles(StoredTensor):
         """Yield the reads that, done in order, fill ``result`` with the box at ``begin``."""
         lengths = result.shape
         for box in self.boxes(begin, lengths):
+            if box.shape == lengths and box.offsets == begin and result.flags.c_contiguous:
+                yield from _plan_range(box, 0, result.reshape(-1))
+                continue
             low = [max(a, b) for a, b in zip(begin, box.offsets, strict=True)]
             high = [
                 min(a + n, b + m)
@@ -266,7 +289,7 @@ class TensorInFiles(StoredTensor):
 
     def _plan_box(self, box: Box, start: Sequence[int], target: Array) -> Iterator[PendingRead]:
         """Yield the reads that fill ``target`` with the block at ``start`` in a stored box."""
-        steps = c_strides(box.shape)
+        steps = c_strides(tuple(box.shape))
         first = sum(at * step for at, step in zip(start, steps, strict=True))
         ends = ((n - 1) * step for n, step in zip(target.shape, steps, strict=True))
         span = 1 + sum(ends)
@@ -288,6 +311,13 @@ class TensorInFiles(StoredTensor):
             after = list(start)
             after[axis] += middle
             yield from self._plan_box(box, after, high)
+
+
+def _is_inside(offsets: Sequence[int], lengths: Sequence[int], shape: Sequence[int]) -> bool:
+    return len(offsets) == len(shape) and all(
+        0 <= first <= first + length <= whole
+        for first, length, whole in zip(offsets, lengths, shape, strict=True)
+    )
 
 
 def _plan_range(box: Box, first: int, target: Array) -> Iterator[PendingRead]:
@@ -330,6 +360,8 @@ def restored(state: Any, by_path: bool = False) -> Any:
     made: dict[Any, Any] = {}
 
     def read(node: Any) -> Any:
+        if type(node) is int:
+            return node
         if isinstance(node, TensorInFiles):
             key = (id(node.files), node.key) if by_path else id(node)
             if key not in made:
@@ -339,4 +371,7 @@ def restored(state: Any, by_path: bool = False) -> Any:
             return replace(node, components=read(node.components)).assemble()
         return map_values(read, node)
 
-    return read(state)
+    try:
+        return read(state)
+    finally:
+        made.clear()  # `read` refers to itself, so it would keep the tensors until a collection.

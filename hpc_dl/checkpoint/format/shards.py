@@ -102,22 +102,22 @@ def pieces_to_write(flat: Flat, assignment: WriteAssignment) -> dict[str, Array 
     arrays = {}
     for path, array in flat.tensors.items():
         if path in assignment.pieces:
-            piece = FilePiece(0, *assignment.pieces[path])
-            is_whole = piece.elements == math.prod(array.shape)
+            first, elements = assignment.pieces[path]
+            is_whole = elements == math.prod(array.shape)
             if path in assignment.offsets:
-                name = part_name(path, assignment.offsets[path], piece)
+                name = part_name(path, assignment.offsets[path], FilePiece(0, first, elements))
             else:
-                name = EQUAL + path if is_whole else f"{CUT}{path}@{piece.first}"
-            arrays[name] = array if is_whole else _elements(array, piece)
+                name = EQUAL + path if is_whole else f"{CUT}{path}@{first}"
+            arrays[name] = array if is_whole else _elements(array, first, elements)
         elif path not in assignment.equal and path not in assignment.offsets:
             arrays[OWN + path] = array
     return arrays
 
 
-def _elements(array: Array | DeviceTensor, piece: FilePiece) -> Array | DeviceTensor:
+def _elements(array: Array | DeviceTensor, first: int, count: int) -> Array | DeviceTensor:
     if isinstance(array, DeviceTensor):
-        return array.piece(piece.first, piece.elements)
-    return array.reshape(-1)[piece.first : piece.first + piece.elements]
+        return array.piece(first, count)
+    return array.reshape(-1)[first : first + count]
 
 
 def encode_shard(structure: Json, arrays: Mapping[str, Array | ChunkedTensor]) -> bytes:

@@ -4,8 +4,10 @@ A file is the length of its header (8 bytes, little-endian), the header in JSON,
 all tensors without a gap. Source: https://huggingface.co/docs/safetensors, "Format".
 """
 
+import functools
 import json
 import math
+import operator
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple, Self
@@ -15,6 +17,7 @@ import xxhash
 from numpy.typing import NDArray
 
 from hpc_dl.checkpoint.format.files import PIECE, OpenFile, Written, write_durably
+from hpc_dl.checkpoint.format.garbage import collection_paused
 from hpc_dl.core.arrays import StoredTensor, type_named
 from hpc_dl.errors import CheckpointError
 
@@ -57,6 +60,7 @@ MALFORMED = (ValueError, TypeError, LookupError, AttributeError, OverflowError, 
 _MOST_DIMENSIONS = 64
 
 
+@functools.lru_cache(256, typed=True)  # NumPy computes a name in Python.
 def type_name(dtype: Type) -> str:
     """Return a name for a dtype that `type_of` can parse.
 
@@ -77,6 +81,7 @@ def is_ml_dtype(dtype: Type) -> bool:
     return dtype.isbuiltin == 2
 
 
+@functools.lru_cache(256)
 def type_of(name: str) -> Type:
     """Return the dtype for a name from `type_name`.
 
@@ -94,7 +99,7 @@ def type_of(name: str) -> Type:
 
 def bytes_of(array: Array) -> memoryview:
     """Return an array's bytes in C order, copying only if it is not contiguous."""
-    return np.ascontiguousarray(array).reshape(-1).view(np.uint8).data
+    return np.asarray(array).ravel().view(np.uint8).data
 
 
 class ChunkedTensor(NamedTuple):
@@ -152,16 +157,18 @@ def encode_tensors(
     def chunks() -> Iterator[bytes | memoryview]:
         yield len(text).to_bytes(8, "little") + text
         for name in names:
-            yield from map(bytes_of, _parts(tensors[name]))
+            tensor = tensors[name]
+            if isinstance(tensor, np.ndarray):
+                yield bytes_of(tensor)
+            else:
+                yield from map(bytes_of, _parts(tensor))
 
     return chunks()
 
 
-def _parts(tensor: Array | StoredTensor | ChunkedTensor) -> Iterator[Array]:
-    """Yield a tensor in C order, as one array or in chunks of bounded size."""
-    if isinstance(tensor, np.ndarray):
-        yield tensor
-    elif isinstance(tensor, ChunkedTensor):
+def _parts(tensor: StoredTensor | ChunkedTensor) -> Iterator[Array]:
+    """Yield a tensor in C order, in chunks of bounded size."""
+    if isinstance(tensor, ChunkedTensor):
         yield from tensor.chunks()
     else:
         for offsets, shape in _boxes(tensor.shape, PART_BYTES // tensor.dtype.itemsize):
@@ -262,6 +269,7 @@ class TensorFile:
         if self._file.read_at(target, begin) < len(target):
             raise self.damaged("it is truncated")
 
+    @collection_paused()
     def _header(self) -> tuple[dict[str, TensorLocation], dict[str, str]]:
         size = self._file.size() if self._span is None else len(self._span)
         self._size = size
@@ -277,14 +285,11 @@ class TensorFile:
             metadata = {
                 str(key): str(value) for key, value in header.pop("__metadata__", {}).items()
             }
-            locations = {
-                name: _location(entry, metadata.get(_TYPE_OF + name), 8 + length)
-                for name, entry in header.items()
-            }
+            locations = _locations(header, metadata, 8 + length)
         except MALFORMED as error:
             raise self.damaged(f"its header is inconsistent ({error})") from error
         end = 8 + length
-        for location in sorted(locations.values(), key=lambda found: (found.begin, found.nbytes)):
+        for location in sorted(locations.values(), key=operator.attrgetter("begin", "nbytes")):
             if location.begin != end:
                 raise self.damaged("its tensors overlap, or leave gaps")
             end += location.nbytes
@@ -323,17 +328,36 @@ def check_shape(shape: Sequence[int], dtype: Type) -> None:
         raise ValueError(f"{shape} is too large")
 
 
-def _location(entry: Mapping[str, Any], true_type: str | None, data: int) -> TensorLocation:
-    """Validate a header entry; raises ``ValueError``, ``TypeError`` or ``KeyError``."""
-    dtype, shape = type_named(TYPES[entry["dtype"]]), tuple(entry["shape"])
-    begin, end = entry["data_offsets"]
-    check_sizes((begin, end))
+def _locations(
+    header: Mapping[str, Any], metadata: Mapping[str, str], data: int
+) -> dict[str, TensorLocation]:
+    """Validate a header's entries, whose data begins at ``data``; raises one of `MALFORMED`."""
+    # Thousands of tensors have only a few dtypes and shapes.
+    describe = functools.cache(_describe)
+    locations = {}
+    for name, entry in header.items():
+        dtype, shape, nbytes = describe(
+            entry["dtype"], tuple(entry["shape"]), metadata.get(_TYPE_OF + name)
+        )
+        begin, end = entry["data_offsets"]
+        if type(begin) is not int or type(end) is not int or begin < 0:
+            raise ValueError("a size is not a number")
+        if nbytes != end - begin:
+            raise ValueError(f"{shape} and {dtype} do not fit {end - begin} bytes")
+        locations[name] = TensorLocation(dtype, shape, data + begin, nbytes)
+    return locations
+
+
+def _describe(
+    stored: str, shape: tuple[int, ...], true_type: str | None
+) -> tuple[Type, tuple[int, ...], int]:
+    """Return the dtype, the shape and the bytes of an entry in a header."""
+    dtype = type_named(TYPES[stored])
     check_shape(shape, dtype)
-    if math.prod(shape) * dtype.itemsize != end - begin:
-        raise ValueError(f"{shape} and {dtype} do not fit {end - begin} bytes")
+    nbytes = math.prod(shape) * dtype.itemsize
     if true_type is not None:
         dtype = type_of(true_type)
-        if entry["dtype"] != "U8" or shape[-1:] != (dtype.itemsize,):
+        if stored != "U8" or shape[-1:] != (dtype.itemsize,):
             raise ValueError(f"{shape} cannot be {dtype}")
         shape = shape[:-1]
-    return TensorLocation(dtype, shape, data + begin, end - begin)
+    return dtype, shape, nbytes

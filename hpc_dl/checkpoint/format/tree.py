@@ -17,12 +17,18 @@ import sys
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from types import MappingProxyType
-from typing import Any, NamedTuple, Protocol, TypeAlias, runtime_checkable
+from typing import Any, NamedTuple, Protocol, TypeAlias, TypeGuard
 
 import numpy as np
 
 from hpc_dl.checkpoint.format.containers import Code, build_container, describe_container
-from hpc_dl.checkpoint.format.layouts import TensorComponents, strides_of, take_apart, with_strides
+from hpc_dl.checkpoint.format.layouts import (
+    TensorComponents,
+    is_one_array,
+    strides_of,
+    take_apart,
+    with_strides,
+)
 from hpc_dl.checkpoint.format.tensors import MALFORMED, Array, is_ml_dtype, type_name, type_of
 from hpc_dl.core.arrays import TensorShard, torch_view
 from hpc_dl.core.arrays.convert import is_keras_variable
@@ -96,6 +102,7 @@ class _Flattening:
         self.tensors: dict[str, Any] = {}
         self.places: dict[str, ShardPosition] = {}
         self._paths: dict[Any, str] = {}
+        self._torch_tensor = getattr(sys.modules.get("torch"), "Tensor", ())
 
     def node(self, x: Any, path: str) -> Json:
         kind = type(x)
@@ -105,6 +112,14 @@ class _Flattening:
             return x if abs(x) <= _EXACT else {"int": hex(x)}
         if kind is float:
             return x if math.isfinite(x) else {"float": struct.pack("<d", x).hex()}
+        if kind is list:
+            return [self.node(item, f"{path}/{i}") for i, item in enumerate(x)]
+        if kind is dict:
+            return {"dict": self._items(x, path)}
+        if isinstance(x, self._torch_tensor) and is_one_array(x):
+            if x.is_conj() or x.is_neg():
+                x = x.resolve_conj().resolve_neg()
+            return self._strided(x, "torch", path)
         if kind is bytes:
             return {"bytes": base64.b64encode(x).decode()}
         if isinstance(x, np.generic) and not x.dtype.hasobject:
@@ -123,7 +138,9 @@ class _Flattening:
         if isinstance(x, TensorShard):
             place = _place_of(x, path)
             is_whole = place.shape == tuple(x.values.shape)
-            return self._tensor(x.values, path.removeprefix("/"), None if is_whole else place)
+            return self._tensor(
+                x.values, _kind_of(x.values, path), path, None if is_whole else place
+            )
         if isinstance(x, list | tuple | deque):
             items = [self.node(item, f"{path}/{i}") for i, item in enumerate(x)]
             if isinstance(x, list):
@@ -131,44 +148,58 @@ class _Flattening:
             node = {"size" if _is_torch(x, "Size") else "tuple": items}
             return _refined(node, describe_container(x))
         if isinstance(x, Mapping):
-            items = [[self._key(k, f"{path}/{k}"), self.node(x[k], f"{path}/{k}")] for k in x]
-            return _refined({"dict": items}, describe_container(x))
+            return _refined({"dict": self._items(x, path)}, describe_container(x))
         if _is_torch(x, "Tensor"):
             if (found := take_apart(x)) is not None:
                 return _refined(self.node(found[1], path), [TENSOR, *found[0]])
-            if x.is_conj() or x.is_neg():
-                x = x.resolve_conj().resolve_neg()
+        elif isinstance(x, np.ndarray):
+            return self._strided(x, _kind_of(x, path), path)
         elif isinstance(x, np.dtype) and not x.hasobject and x.fields is None:
             return {"numpy dtype": type_name(x)}
         for name in ("dtype", "device", *_CONSTANTS):
             if _is_torch(x, name):
                 return {name: str(x).removeprefix("torch.")}
-        node = self._tensor(x, path.removeprefix("/"))
-        strides = strides_of(x)
-        return _refined(node, None if strides is None else ["strides", *strides])
+        return self._strided(x, _kind_of(x, path), path)
+
+    def _items(self, x: Mapping[Any, Any], path: str) -> list[Json]:
+        items = []
+        for key in x:
+            inner = f"{path}/{key}"
+            items.append(
+                [key if type(key) is str else self._key(key, inner), self.node(x[key], inner)]
+            )
+        return items
 
     def _key(self, key: Any, path: str) -> Json:
+        if type(key) is int:
+            return self.node(key, path)
         node = None if isinstance(key, Mapping | list) else self.node(key, path)
         # A restored tensor is another object, so no lookup would find it.
         if key is not None and (node is None or any(tensor_paths(node))):
             raise _unsupported(path, key, "a key or a set")
         return node
 
-    def _tensor(self, x: Any, path: str, place: ShardPosition | None = None) -> Json:
-        kind = _is_tensor(x)
-        if not kind:
-            raise _unsupported(path, x, "a state")
-        memory = _memory_key(x), place
-        if memory not in self._paths:
-            # Tensor names must be valid UTF-8 and unique, even for keys such as 1 and "1".
+    def _strided(self, x: Any, kind: str, path: str) -> Json:
+        node = self._tensor(x, kind, path)
+        if (strides := strides_of(x)) is not None:
+            node[AS] = ["strides", *strides]
+        return node
+
+    def _tensor(self, x: Any, kind: str, path: str, place: ShardPosition | None = None) -> Json:
+        memory = _memory_key(x, kind), place
+        if (known := self._paths.get(memory)) is not None:
+            return {kind: known}
+        path = path.removeprefix("/")
+        # Tensor names must be valid UTF-8 and unique, even for keys such as 1 and "1".
+        if not path.isascii():
             path = path.encode(errors="replace").decode()
-            while path in self.tensors:
-                path += "'"
-            self.tensors[path] = x
-            self._paths[memory] = path
-            if place is not None:
-                self.places[path] = place
-        return {kind: self._paths[memory]}
+        while path in self.tensors:
+            path += "'"
+        self.tensors[path] = x
+        self._paths[memory] = path
+        if place is not None:
+            self.places[path] = place
+        return {kind: path}
 
 
 def _refined(node: Json, description: list[Any] | None) -> Json:
@@ -177,7 +208,7 @@ def _refined(node: Json, description: list[Any] | None) -> Json:
 
 def content_of(node: dict[str, Json]) -> tuple[str, Json]:
     """Return the type and the value of a node that is a JSON object."""
-    ((kind, value),) = (item for item in node.items() if item[0] != AS)
+    ((kind, value),) = [x for x in node.items() if x[0] != AS] if AS in node else node.items()
     return kind, value
 
 
@@ -192,15 +223,19 @@ def parse_structure(text: str, ranks: int = 0) -> Json:
     """
 
     def checked(node: dict[str, Json]) -> Json:
-        match content_of(node):
-            case "dict", list(items) if all(type(x) is list and len(x) == 2 for x in items):
-                pass
-            case "array" | "torch", str():
-                pass
-            case "array" | "torch", [str(), int(rank)] if 0 <= rank < ranks:
-                pass
-            case "dict" | "array" | "torch" as kind, _:
-                raise ValueError(f"a node of type {kind} is malformed")
+        kind, value = content_of(node)
+        if kind == "dict":
+            is_valid = type(value) is list and all(type(x) is list and len(x) == 2 for x in value)
+        elif kind in ("array", "torch") and type(value) is not str:
+            match value:
+                case [str(), int(rank)]:
+                    is_valid = 0 <= rank < ranks
+                case _:
+                    is_valid = False
+        else:
+            is_valid = True
+        if not is_valid:
+            raise ValueError(f"a node of type {kind} is malformed")
         return node
 
     return json.loads(text, object_hook=checked)
@@ -242,6 +277,14 @@ def _is_torch(x: object, name: str) -> bool:
     return torch is not None and isinstance(x, getattr(torch, name))
 
 
+def _kind_of(x: Any, path: str) -> str:
+    """Return the result of `_is_tensor`, or raise an error for another object."""
+    kind = _is_tensor(x)
+    if not kind:
+        raise _unsupported(path, x, "a state")
+    return kind
+
+
 def _is_tensor(x: Any) -> str:
     """Return the kind as which a tensor is restored, "torch" or "array"; "" for other objects."""
     if _is_torch(x, "Tensor"):
@@ -256,10 +299,10 @@ def _is_tensor(x: Any) -> str:
     return "array" if is_keras_variable(x) else ""
 
 
-def _memory_key(x: Any) -> Any:
+def _memory_key(x: Any, kind: str) -> Any:
     """Return a key that is equal for two tensors if they are identical views of the same memory."""
-    if _is_torch(x, "Tensor") and x.numel() and x.data_ptr():
-        return (x.device, x.data_ptr(), x.dtype, x.shape, x.stride(), x.is_conj(), x.is_neg())
+    if kind == "torch" and x.numel() and (address := x.data_ptr()):
+        return (x.device, address, x.dtype, x.shape, x.stride(), x.is_conj(), x.is_neg())
     if isinstance(x, np.ndarray) and x.size:
         return (x.ctypes.data, x.dtype, x.shape, x.strides)
     return id(x)
@@ -309,7 +352,7 @@ def unflatten(
         path = tuple(path) if isinstance(path, list) else path
         if path not in made:
             found = tensors[path]
-            if isinstance(found, LazyTensor):
+            if _is_lazy(found):
                 made[path] = found.of_kind(kind, strides)
             else:
                 made[path] = tensor_of(kind, found, strides)
@@ -318,10 +361,8 @@ def unflatten(
         return made[path]
 
     def build(node: Json) -> Any:
-        if isinstance(node, list):
-            return [build(item) for item in node]
         if not isinstance(node, dict):
-            return node
+            return list(map(build, node)) if isinstance(node, list) else node
         kind, value = content_of(node)
         match node.get(AS):
             case None:
@@ -331,7 +372,7 @@ def unflatten(
             case [first, *description] if first == TENSOR:
                 _torch()
                 parts = TensorComponents(description, build_plain(kind, value))
-                is_lazy = any(isinstance(x, LazyTensor) for x in parts.components.values())
+                is_lazy = any(map(_is_lazy, parts.components.values()))
                 return parts if is_lazy else parts.assemble()
         return build_container(node[AS], build_plain(kind, value))
 
@@ -339,6 +380,8 @@ def unflatten(
         match kind, value:
             case "dict", items:
                 return {build(key): build(value) for key, value in items}
+            case "array" | "torch", path:
+                return tensor(path, kind)
             case "tuple", items:
                 return tuple(build(items))
             case "int", text:
@@ -349,8 +392,6 @@ def unflatten(
                 return base64.b64decode(text, validate=True)
             case "scalar", (name, text):
                 return np.ndarray((), type_of(name), bytes.fromhex(text))[()]
-            case "array" | "torch", path:
-                return tensor(path, kind)
             case "size", items:
                 return _torch().Size(items)
             case "dtype", name:
@@ -377,14 +418,19 @@ def unflatten(
         return build(structure)
     except (*MALFORMED, RuntimeError, struct.error) as error:
         raise CheckpointError(f"{what} cannot be rebuilt: {error!r}") from error
+    finally:
+        made.clear()  # The functions above refer to each other, so they outlive this call.
 
 
-@runtime_checkable
 class LazyTensor(Protocol):
     """A tensor that is not read yet."""
 
     def of_kind(self, kind: str, strides: tuple[int, ...] | None = None) -> Any:
         """Return this tensor, to be restored as ``kind``, "array" or "torch", with strides."""
+
+
+def _is_lazy(x: object) -> TypeGuard[LazyTensor]:
+    return hasattr(x, "of_kind")  # `isinstance` with a protocol takes a hundred times as long.
 
 
 def tensor_of(kind: str, array: Array, strides: Sequence[int] | None = None) -> Any:

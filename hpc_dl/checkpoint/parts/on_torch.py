@@ -60,6 +60,7 @@ from hpc_dl.checkpoint.state.workers import (
     unstack,
 )
 from hpc_dl.core.arrays import NAME_IN_MODEL, StoredTensor, TensorShard
+from hpc_dl.core.arrays.layout import ALIGNMENT
 from hpc_dl.core.compiled_names import renamed_like, uncompiled, uncompiled_keys, uncompiled_name
 from hpc_dl.errors import CheckpointError
 
@@ -398,7 +399,9 @@ class Optimizer(LibraryPart):
         if isinstance(thing, ShardedOptimizer):
             thing.load_sharded_state({key: state[key] for key in state if key != "shapes"})
             return
+        stored = state["state"]
         state = self._read(state)
+        private = _private_tensors(stored, state["state"])
         before = thing.param_groups
         thing.load_state_dict({**_without(state, "shapes"), "state": _castable(state["state"])})
         for old, new in zip(before, thing.param_groups, strict=True):
@@ -411,7 +414,7 @@ class Optimizer(LibraryPart):
         for number, saved in state["state"].items():
             if isinstance(number, int):
                 p = parameters[number]
-                thing.state[p] = _copy_exactly(saved, thing.state[p], p)
+                thing.state[p] = _copy_exactly(saved, thing.state[p], p, private)
 
     def _load_own_form(self, state: Mapping[str, Any]) -> None:
         """Load a state in which nothing tells which parameter a tensor belongs to."""
@@ -624,20 +627,40 @@ def _follow_layout(saved: Any, before: tuple[int, ...] | None, p: torch.Tensor) 
 
 def _castable(saved: Any) -> Any:
     """Replace the types that ``Optimizer.load_state_dict`` cannot build from a generator."""
+    if type(saved) is torch.Tensor:
+        return saved
     plain = map_values(_castable, saved)
     return tuple(plain) if isinstance(plain, range) or hasattr(plain, "_fields") else plain
 
 
-def _copy_exactly(saved: Any, loaded: Any, p: torch.Tensor) -> Any:
+def _private_tensors(stored: Mapping[Any, Any], read: Mapping[Any, Any]) -> set[int]:
+    """Return the IDs of the nonempty tensors that were just read into an optimizer's state."""
+    return {
+        id(read[number][key])
+        for number, entry in stored.items()
+        if isinstance(entry, dict)
+        for key, value in entry.items()
+        if isinstance(value, TensorInFiles)
+        and type(read[number][key]) is torch.Tensor
+        and all(value.shape)
+    }
+
+
+def _copy_exactly(saved: Any, loaded: Any, p: torch.Tensor, private: set[int]) -> Any:
     """Return a copy of a saved value on the device where the optimizer has put it.
 
     ``load_state_dict`` casts to the parameter's type, and keeps the caller's memory where it can.
+    The tensors whose IDs are in ``private`` belong to nobody else, so each is used once as it is.
     """
+    # The results of BLAS, and so those of a resumed run, may depend on the alignment.
+    if id(saved) in private and loaded.is_cpu and saved.data_ptr() % ALIGNMENT == 0:
+        private.remove(id(saved))
+        return saved
+    if _is_dense(saved):
+        return with_strides(saved, strides_of(saved), loaded.device)
     if is_wrapper(saved) and not is_dtensor(saved):
-        return map_inner(saved, lambda inner: _copy_exactly(inner, loaded, inner))
+        return map_inner(saved, lambda inner: _copy_exactly(inner, loaded, inner, private))
     if isinstance(saved, torch.Tensor):
-        if _is_dense(saved):
-            return with_strides(saved, strides_of(saved), loaded.device)
         if not is_dtensor(saved):
             return saved.to(loaded.device, copy=True)
         own = torch.empty_like(p, dtype=saved.dtype, device=loaded.device, requires_grad=False)
@@ -645,13 +668,13 @@ def _copy_exactly(saved: Any, loaded: Any, p: torch.Tensor) -> Any:
     if isinstance(saved, dict):
         # Some optimizers, such as those of bitsandbytes, restructure their state when loading it.
         entries = {
-            key: _copy_exactly(saved[key], value, p) if key in saved else value
+            key: _copy_exactly(saved[key], value, p, private) if key in saved else value
             for key, value in loaded.items()
         }
         return like(saved, entries)
     if (items := items_of(saved)) is not None:
         pairs = zip(items, loaded, strict=True)
-        return like(saved, {key: _copy_exactly(x, value, p) for (key, x), value in pairs})
+        return like(saved, {key: _copy_exactly(x, value, p, private) for (key, x), value in pairs})
     return saved
 
 

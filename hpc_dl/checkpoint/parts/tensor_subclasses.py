@@ -11,7 +11,7 @@ from typing import Any
 import torch
 
 from hpc_dl.checkpoint.format.containers import like, map_values
-from hpc_dl.checkpoint.format.reader import restored
+from hpc_dl.checkpoint.format.reader import TensorInFiles, restored
 from hpc_dl.checkpoint.format.tree import tensor_of
 from hpc_dl.core.arrays import TensorShard, read_box
 from hpc_dl.errors import CheckpointError
@@ -44,6 +44,8 @@ def rebuild_wrappers(name: str, state: Any) -> Any:
     Raises:
         CheckpointError: The module that defines a subclass has not been imported.
     """
+    if type(state) is TensorInFiles or type(state) is int:  # Most values are.
+        return state
     entries = map_values(lambda value: rebuild_wrappers(name, value), state)
     if not isinstance(entries, dict) or _CLASS not in entries:
         return entries
@@ -120,6 +122,8 @@ def _unsupported(name: str, value: Any, why: str) -> CheckpointError:
 
 def as_shards(name: str, state: Any) -> Any:
     """Replace each ``DTensor`` in a nested state by a ``TensorShard``; flatten other subclasses."""
+    if type(state) is torch.Tensor or type(state) is int:  # Most values are.
+        return state
     if isinstance(state, dict):
         return like(state, {key: as_shards(f"{name}/{key}", x) for key, x in state.items()})
     if is_dtensor(state):

@@ -147,7 +147,7 @@ def prefetch(what: str, files: CheckpointFiles, ranks: Ranks, boxes: Iterable[Wa
     def allocate() -> int:
         for box in boxes:
             expected = files.prefetched.setdefault(box.key, [])
-            expected.append(expected[0] if expected else np.empty(box.shape, box.tensor.dtype))
+            expected.append(expected[0] if expected else box.tensor.allocate(box.shape))
             if len(expected) == 1:
                 targets.append((box, expected[0]))
         # Replicas request the same bytes in the same round, so they are read once. Ranks with other

@@ -59,8 +59,9 @@ def entries_digest(structure: Json) -> str:
     """Return a hash of the keys in all dicts of a structure; the values do not count."""
 
     def keys(node: Json) -> Any:
-        items = _items(node)
-        return {key: keys(value) for key, (_, value) in items.items()} if items else None
+        if not isinstance(node, dict) or not node.get("dict"):
+            return None
+        return {repr(key): keys(value) for key, value in node["dict"]}
 
     text = json.dumps(keys(_without_rank(structure)), sort_keys=True)
     return str(xxhash.xxh3_128_hexdigest(text.encode()))

@@ -28,14 +28,25 @@ def _has_code_as_factory(x: Any) -> bool:
     return isinstance(x, defaultdict) and x.default_factory not in (None, *FACTORIES.values())
 
 
+def has_code(state: Any) -> bool:
+    """Return whether `code_paths` would yield anything, in a fraction of its time."""
+    if type(state) is dict:
+        return any(map(has_code, state.values()))
+    if type(state) is list:
+        return any(map(has_code, state))
+    items = items_of(state)
+    if items is None:
+        return callable(state) and _is_code(state)
+    return _has_code_as_factory(state) or any(has_code(value) for _, value in items)
+
+
 def code_paths(state: Any, path: str = "") -> Iterator[str]:
     """Yield the paths of the code in a nested state, or of its placeholders."""
     items = items_of(state)
-    has_code = _is_code(state) if items is None else _has_code_as_factory(state)
-    if has_code:
+    if _is_code(state) if items is None else _has_code_as_factory(state):
         yield path.removeprefix("/")
     for key, value in items or ():
-        if type(value) not in (int, float, str):
+        if has_code(value):
             yield from code_paths(value, f"{path}/{key}")
 
 

@@ -29,7 +29,7 @@ from hpc_dl.checkpoint.parts.base import (
 from hpc_dl.checkpoint.parts.generators import GeneratorPart
 from hpc_dl.checkpoint.parts.values import Values
 from hpc_dl.checkpoint.restoring.collective_read import Needs
-from hpc_dl.checkpoint.state.script_code import code_paths, with_code, without_code
+from hpc_dl.checkpoint.state.script_code import code_paths, has_code, with_code, without_code
 from hpc_dl.core.compiled_names import uncompiled_name
 from hpc_dl.core.samplers import live_samplers
 from hpc_dl.core.text import shortened
@@ -329,8 +329,7 @@ def _with_own_code(part: Part, state: Any, name: str) -> Any:
             if key in state
         }
     # Asking for the state may have side effects, such as starting a loader's workers.
-    has_code = next(code_paths(state), None) is not None
-    return with_code(state, part.state(), name) if has_code else state
+    return with_code(state, part.state(), name) if has_code(state) else state
 
 
 def _share_first_state(part: NamedParts, states: Sequence[Any]) -> None:

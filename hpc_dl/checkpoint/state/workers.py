@@ -51,6 +51,8 @@ def unstack(state: Any, worker: Worker | None = None) -> Any:
 
     That is the copy of ``worker`` if the number of workers is unchanged, and otherwise the first.
     """
+    if type(state) is TensorInFiles or type(state) is int:  # Most values are.
+        return state
     if not isinstance(state, dict) or BY_WORKER not in state:
         return map_values(lambda value: unstack(value, worker), state)
     copies = state[BY_WORKER]

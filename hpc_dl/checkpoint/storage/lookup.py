@@ -38,10 +38,7 @@ def list_checkpoints(path: Path) -> tuple[Store, Contents]:
     """
     store = Store(checkpoint_directory(path))
     found = store.contents()
-    for name in store.names():
-        named = store.named(name).contents()
-        found.complete.extend(named.complete)
-        found.unreadable.update(named.unreadable)
+    _add_named(store, found)
     if (path / MANIFEST).exists():
         found = Contents(
             [entry for entry in found.complete if entry.folder.samefile(path)],
@@ -54,6 +51,26 @@ def list_checkpoints(path: Path) -> tuple[Store, Contents]:
             "its Checkpointer, or for a sweep the directory of one task"
         )
     return store, found
+
+
+def _add_named(store: Store, found: Contents) -> None:
+    for name in store.names():
+        named = store.named(name).contents()
+        found.complete.extend(named.complete)
+        found.unreadable.update(named.unreadable)
+
+
+def _matching(
+    found: Contents, wanted: int | str | None, is_single: bool, for_weights: bool
+) -> list[Entry]:
+    """Return the checkpoints that `find_checkpoint` chooses from, in the order of preference."""
+    if wanted is not None:
+        return [entry for entry in found.complete if wanted in (entry.step, entry.name)]
+    matching = [entry for entry in found.complete if entry.name is None or is_single]
+    if for_weights and matching:
+        result = END_OF_FIT, matching[0].step
+        return [x for x in found.complete if (x.name, x.step) == result] + matching
+    return matching
 
 
 def step_of_name(root: Path, name: str) -> int | None:
@@ -78,15 +95,19 @@ def find_checkpoint(
         OptionError: None matches. The message lists the steps and names that exist.
         CheckpointError: There are none, or one that may match cannot be read.
     """
-    store, found = list_checkpoints(path)
     is_single = (path / MANIFEST).exists()
-    if wanted is None:
-        matching = [entry for entry in found.complete if entry.name is None or is_single]
-        if for_weights and matching:
-            result = END_OF_FIT, matching[0].step
-            matching = [x for x in found.complete if (x.name, x.step) == result] + matching
+    store = Store(checkpoint_directory(path))
+    if is_single:
+        found = store.contents(among=lambda attempt, step: store.folder(step, attempt) == path)
     else:
-        matching = [entry for entry in found.complete if wanted in (entry.step, entry.name)]
+        found = store.contents(
+            until=lambda entry: entry.name is None and entry.manifest.divergence is None,
+            among=lambda _, step: wanted in (None, step),
+        )
+        _add_named(store, found)
+    if not (matching := _matching(found, wanted, is_single, for_weights)):
+        store, found = list_checkpoints(path)  # An error lists all that exist.
+        matching = _matching(found, wanted, is_single, for_weights)
     if matching:
         if (divergence := matching[0].manifest.divergence) is not None:
             warn(f"step {matching[0].step} has diverged: {divergence}")

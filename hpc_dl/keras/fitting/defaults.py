@@ -74,12 +74,12 @@ def _folders(saves: CheckpointCallback) -> tuple[Path, Path]:
 def _read(folder: Path) -> Defaults | None:
     """Return the defaults in the newest checkpoint of a directory, if it has any."""
     try:
-        entries = Store(folder).entries()
+        newest = Store(folder).newest()
     except CheckpointError:  # The checkpointer reports it, on all ranks.
         return None
-    if not entries:
+    if newest is None:
         return None
-    facts = entries[0].manifest.facts
+    facts = newest.manifest.facts
     if (saved := facts.get(SETTINGS_KEY, {}).get(_KEY)) is not None:
         return Defaults(saved["seed"], saved["global_batch"])
     # Up to 0.6.0, checkpoints named no experiment, and these were the defaults.
