@@ -2,6 +2,7 @@
 
 import os
 import socket
+import warnings
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -121,6 +122,8 @@ def gloo() -> Iterator[None]:
 def rows() -> Iterator[Row]:
     """Yield the rows."""
     hvd.init("mpi")
+    # Older versions of torch lack the new names of these collectives.
+    warnings.filterwarnings("ignore", "`torch.distributed.*` is deprecated", FutureWarning)
     torch.set_num_threads(1)
     with gloo():
         for name in COLLECTIVES:

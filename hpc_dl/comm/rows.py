@@ -107,7 +107,11 @@ def alltoall_slots(
         table[:, 1] = load
     else:
         data = table.view(np.uint8)[:, 16 : 16 + longest]
-        data[_used_bytes(data, lengths)] = sent.joined().reshape(-1).view(np.uint8)
+        values = sent.joined().reshape(-1).view(np.uint8)
+        if values.size == data.size:
+            data[...] = values.reshape(data.shape)
+        else:
+            data[_used_bytes(data, lengths)] = values
     table = alltoall(table)
     counts = table[:, 0]
     largest = int(table[:, 1].max())

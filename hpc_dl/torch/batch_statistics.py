@@ -23,8 +23,8 @@ def moments_on_cpu(x: torch.Tensor, eps: float, group: ProcessSet) -> Array:
     """
     channels = x.shape[1]
     count = x.numel() // channels
-    own_mean, deviations = _own_moments(x, count) if count else np.zeros((2, channels))
     with np.errstate(all="ignore"):  # A warning that is raised on one rank would hang the others.
+        own_mean, deviations = _own_moments(x, count) if count else np.zeros((2, channels))
         total = own_mean * count
         moments: Array = np.concatenate([total, deviations + total * own_mean, [count]])
         allreduce_now(moments, Op.SUM, 1.0, None, group)
@@ -44,11 +44,10 @@ def _own_moments(x: torch.Tensor, count: int) -> tuple[Array, Array]:
     """Return this rank's means and its sums of squared deviations, in float64."""
     # These passes are several times as fast as `torch.var_mean`.
     axes = [0, *range(2, x.ndim)]
-    rounded = x.mean(axes, keepdim=True)
-    centered = x - rounded
+    rounded = x.sum(axes, keepdim=True).numpy() / count
+    centered = x - torch.from_numpy(rounded)
     # Differences between the ranks' means are part of the variance, so a mean needs more digits.
     residual = centered.sum(axes).numpy().astype(np.float64)
     squares = centered.mul_(centered).sum(axes).numpy()
-    with np.errstate(all="ignore"):
-        correction = residual / count
-        return rounded.numpy().reshape(-1) + correction, squares - correction * residual
+    correction = residual / count
+    return rounded.reshape(-1) + correction, squares - correction * residual

@@ -100,11 +100,12 @@ class SyncBatchNorm(_BatchNorm):
         return output
 
     def _forward_on_cpu(self, x: Tensor) -> Tensor:
-        wide = _dense(x.to(_wide(x)))
+        dtype = _wide(x)
+        wide = _dense(_cast(x, dtype))
         moments = moments_on_cpu(wide.detach(), self.eps, self.process_set)
         samples = float(moments[-1])
-        mean, variance = torch.from_numpy(moments[:-1].reshape(2, -1)).to(wide.dtype)
-        weight, bias = (p if p is None else p.to(wide.dtype) for p in (self.weight, self.bias))
+        mean, variance = _cast(torch.from_numpy(moments[:-1].reshape(2, -1)), dtype).unbind()
+        weight, bias = (p if p is None else _cast(p, dtype) for p in (self.weight, self.bias))
         apply: Any = _NormalizeOnCpu.apply
         output: Tensor = apply(
             wide, weight, bias, mean, variance, samples, self.eps, self.process_set
@@ -119,9 +120,9 @@ class SyncBatchNorm(_BatchNorm):
                     1 / int(self.num_batches_tracked) if self.momentum is None else self.momentum
                 )
                 unbiased = variance * (samples / max(samples - 1, 1))
-                self.running_mean.lerp_(mean.to(self.running_mean.dtype), factor)
-                self.running_var.lerp_(unbiased.to(self.running_var.dtype), factor)
-        return output.to(x.dtype)
+                self.running_mean.lerp_(_cast(mean, self.running_mean.dtype), factor)
+                self.running_var.lerp_(_cast(unbiased, self.running_var.dtype), factor)
+        return _cast(output, x.dtype)
 
     def _track(self, mean: Tensor, variance: Tensor, samples: Tensor) -> None:
         assert self.running_mean is not None
@@ -194,6 +195,10 @@ def _differentiable_moments(x: Tensor, group: ProcessSet) -> Moments:
 # Here a layer's time goes into dispatching operators. So the batch passes through few kernels, and
 # NumPy computes with the statistics. The all-reduces equal those of a compiled layer, because some
 # ranks may run compiled code while others have fallen back to eager code.
+
+
+def _cast(x: Tensor, dtype: torch.dtype) -> Tensor:
+    return x if x.dtype is dtype else x.to(dtype)
 
 
 class _NormalizeOnCpu(torch.autograd.Function):
