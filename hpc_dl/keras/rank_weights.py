@@ -74,8 +74,8 @@ class WeightedStep:
         The optimizer weights the gradients only afterwards. So each rank must contribute a weighted
         gradient to that sum, and take its own weight out of the result.
         """
-        result = collective(_scale_gradient(x, self.inverse_like(x)))
-        return _scale_gradient(result, self.weight_like(result))
+        result = collective(scale_gradient(x, self.inverse_like(x)))
+        return scale_gradient(result, self.weight_like(result))
 
 
 _current: ContextVar[WeightedStep | None] = ContextVar("step", default=None)
@@ -129,7 +129,7 @@ def weigh(gradients: Sequence[Any]) -> list[Any]:
     return weighted
 
 
-def _scale_gradient(x: Tensor, factor: Any) -> Tensor:
+def scale_gradient(x: Tensor, factor: Any) -> Tensor:
     """Return ``x``, with a gradient that is multiplied by a factor."""
     constant = ops.stop_gradient(x)
     return constant + (x - constant) * factor

@@ -197,6 +197,28 @@ def test_epochs_that_cover_a_part_of_the_data_are_those_of_keras(package, kind):
     assert_same_training(train(hvd.fit), expected)
 
 
+@pytest.mark.parametrize(
+    "kind", ["arrays", pytest.param("dataset", marks=pytest.mark.slow), "generator"]
+)
+def test_several_steps_per_execution_take_the_batches_of_keras(kind):
+    def data():
+        x, y = samples(27)
+        if kind == "generator":
+            return ((x[i : i + 4], y[i : i + 4]) for i in itertools.cycle(range(0, 24, 4)))
+        return (x, y) if kind == "arrays" else Batches.of(keras)(x, y, 4)
+
+    def train(fit):
+        model = network()
+        model.compile("sgd", "mse", jit_compile=False, steps_per_execution=3)
+        arguments = (*data(), 4) if kind == "arrays" else (data(),)
+        options = {"steps_per_epoch": 2, "validation_data": data(), "validation_steps": 2}
+        if kind == "generator":  # Keras drops the batches from which it builds, and prefetches.
+            options = {"steps_per_epoch": 3}
+        return fit(model, *arguments, epochs=2, **options, **QUIET)
+
+    assert_same_training(train(hvd.fit), train(keras.Model.fit))
+
+
 def test_layers_that_are_created_in_the_first_step_get_the_weights_of_one_process():
     class Lazy(keras.Model):
         def build(self, shape):

@@ -178,6 +178,24 @@ def test_xla_stays_on_unless_the_forward_pass_needs_other_ranks(program, cause, 
     assert cause in text
 
 
+@on_tensorflow
+@pytest.mark.parametrize("package", PACKAGES)
+def test_a_compiled_loss_without_a_reduction_is_a_sum(package):
+    """Only TensorFlow differentiates a vector."""
+    package = package_or_skip(package)
+    x = np.random.default_rng(0).normal(size=(15, 3))
+
+    def weights(fit):
+        package.utils.set_random_seed(0)
+        model = package.Sequential([package.Input((3,)), package.layers.Dense(3)])
+        loss = package.losses.MeanSquaredError(reduction="none")
+        model.compile(package.optimizers.SGD(0.05), loss)
+        fit(model, x, x, 7, shuffle=False, verbose=0)
+        return model.get_weights()[0]
+
+    np.testing.assert_allclose(weights(hvd.fit), weights(package.Model.fit), atol=1e-5)
+
+
 @pytest.mark.slow
 @pytest.mark.skipif(BACKEND == "jax", reason="JAX does not have these options")
 @pytest.mark.parametrize(

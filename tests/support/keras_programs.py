@@ -226,7 +226,7 @@ def circle(package, options):
 
 @program
 def custom_step(package, options):
-    """An autoencoder with a mean and a tracker of its own. JAX has another signature."""
+    """An autoencoder with a mean and trackers of its own. JAX has another signature."""
 
     class Autoencoder(package.Model):
         def __init__(self):
@@ -234,10 +234,11 @@ def custom_step(package, options):
             self.encoder = package.layers.Dense(2, "tanh")
             self.decoder = package.layers.Dense(3)
             self.tracker = package.metrics.Mean(name="error")
+            self.renamed = package.metrics.RootMeanSquaredError(name="not_in_the_logs")
 
         @property
         def metrics(self):
-            return [self.tracker]
+            return [self.tracker, self.renamed]
 
         def call(self, x):
             return self.decoder(self.encoder(x))
@@ -258,13 +259,15 @@ def custom_step(package, options):
                     loss = self.error(data[0])
                 gradients = tape.gradient(loss, self.trainable_variables)
             self.optimizer.apply_gradients(zip(gradients, self.trainable_variables, strict=True))
-            self.tracker.update_state(ops.stop_gradient(loss))
-            return {"error": self.tracker.result(), "latest": ops.stop_gradient(loss)}
+            return self.track(data[0], ops.stop_gradient(loss))
 
         def test_step(self, data):
-            loss = self.error(data[0])
+            return self.track(data[0], self.error(data[0]))
+
+        def track(self, x, loss):
             self.tracker.update_state(loss)
-            return {"error": self.tracker.result(), "latest": loss}
+            self.renamed.update_state(x, ops.zeros_like(x))
+            return {"error": self.tracker.result(), "norm": self.renamed.result(), "latest": loss}
 
     class OnJax(package.Sequential):
         def compute_loss(self, x=None, y=None, y_pred=None, sample_weight=None, training=True):

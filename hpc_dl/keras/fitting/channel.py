@@ -122,11 +122,14 @@ class Stream:
 
     Args:
         parcels: The parcels for all ranks, which only rank 0 reads.
+        inspected: The number of parcels that are taken without reading ahead. Keras looks at the
+            first batches and drops the iterator, and a generator cannot go back.
     """
 
-    def __init__(self, channel: Channel, parcels: Iterator[Parcel]):
+    def __init__(self, channel: Channel, parcels: Iterator[Parcel], inspected: int = 1):
         self._channel = channel
         self._parcels = parcels
+        self._inspected = inspected
         self._own: deque[Any] = deque()
         self._sending: deque[list[Work]] = deque()
         """The transfers to the children, for each message that they may not have received."""
@@ -143,8 +146,7 @@ class Stream:
 
     def __next__(self) -> Any:
         with self._lock:
-            # Keras looks at a first batch and drops the iterator, and a generator cannot go back.
-            ahead = self._channel.ahead if self._taken else 0
+            ahead = self._channel.ahead if self._taken >= self._inspected else 0
             while not self._has_ended and self._relayed <= self._taken + ahead:
                 self._relay(self._read() if self._channel.parent is None else self._receive())
             # A child waits for these now, and MPI may send them only while it is being called.

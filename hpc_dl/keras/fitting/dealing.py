@@ -18,6 +18,7 @@ from keras.src.trainers.data_adapters import data_adapter_utils
 from keras.src.trainers.data_adapters.data_adapter import DataAdapter
 
 from hpc_dl.comm.mailbox import PeerFailedError
+from hpc_dl.core.keras_api import steps_per_execution
 from hpc_dl.errors import HpcDlError, OptionError
 from hpc_dl.keras.backend import NAME
 from hpc_dl.keras.fitting.arrays import Nested, is_sparse_tensor, with_class_weights
@@ -106,6 +107,8 @@ class Dealt(Share):
         with current().group.operation("fit", "channel"):
             self._channel = Channel(comm)
         self._stream: Stream | None = None
+        self._inspected = 2 * steps_per_execution(model)
+        """Keras builds the model from one execution's batches. On GPUs, JAX prefetches another."""
         self._epoch = -1
         self._has_begun = False
         """Whether an epoch has begun."""
@@ -164,7 +167,8 @@ class Dealt(Share):
         parcels: Iterator[Parcel] = iter(())
         if self._rank == 0:
             parcels = self._parcels(self._read())
-        self._stream = Stream(self._channel, parcels)
+        self._stream = Stream(self._channel, parcels, self._inspected)
+        self._inspected = 1
         return self._to_the_end(self._shares(self._stream))
 
     def _read(self) -> Iterator[Nested]:

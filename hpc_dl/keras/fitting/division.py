@@ -13,7 +13,7 @@ import numpy as np
 
 from hpc_dl.comm import Op
 from hpc_dl.comm.protocol import Array
-from hpc_dl.core.keras_api import keras_of
+from hpc_dl.core.keras_api import keras_of, steps_per_execution
 from hpc_dl.core.lazy import is_instance
 from hpc_dl.errors import MismatchError, OptionError
 from hpc_dl.keras.backend import NAME
@@ -190,7 +190,7 @@ def divide_validation(data: Any, settings: Settings) -> Divided:
     _refuse_shards(data, "validation")
     package = keras_of(settings.model)
     if is_py_dataset(data):
-        counts = [x for x in (count_batches(data), settings.steps) if x]
+        counts = [x for x in (count_batches(data), _steps_taken(settings)) if x]
         if not counts:
             raise OptionError("the validation data is endless; pass validation_steps")
         seed = None if _has_threads(data, settings) else settings.seed[0]
@@ -200,7 +200,7 @@ def divide_validation(data: Any, settings: Settings) -> Divided:
         reader: Reader = _indexed_reader(ValidationShare(data, range(min(counts)), seed), settings)
     else:
         reader = _reader(data, replace(settings, seed=(settings.seed[0], VALIDATION, 0)))
-    dealt = DealtValidation(reader, settings.model, package, settings.steps)
+    dealt = DealtValidation(reader, settings.model, package, _steps_taken(settings))
     return Divided(dealt, count=lambda: dealt.total)
 
 
@@ -242,7 +242,7 @@ def _divide_samples(samples: Samples, settings: Settings) -> Share:
         raise too_small(batch_size, size())
     else:
         per_step = batch_size
-        steps = settings.steps
+        steps = _steps_taken(settings)
         manner = "which the ranks divide"
     order = _order(len(samples), per_step, settings.shuffle, steps, settings, in_keras2="wrap")
     _inform(f"{order.steps} steps per epoch, each with a batch of {per_step} samples, {manner}")
@@ -264,7 +264,8 @@ def _divide_py_dataset(
         return Divided(CommonBatchShare(dataset, order, rank(), has_threads, class_weight))
     if count is None and settings.steps is None:
         raise OptionError("the training data is endless; pass steps_per_epoch")
-    order = _order(count or ENDLESS, 1, shuffle, settings.steps, settings, in_keras2="restart")
+    steps = _steps_taken(settings)
+    order = _order(count or ENDLESS, 1, shuffle, steps, settings, in_keras2="restart")
     whole = BatchShare(dataset, order, 0, has_threads, fills=False)
     if size() == 1:
         return Divided(whole, class_weight=class_weight)
@@ -308,6 +309,14 @@ def _batch_size(count: int, settings: Settings) -> int:
     return -(-count // settings.steps) if settings.steps else 32
 
 
+def _steps_taken(settings: Settings) -> int | None:
+    """Return the batches that one process takes for ``steps``. Keras 3 completes an execution."""
+    if not settings.steps or settings.keeps_old_steps or keras_of(settings.model) is not keras:
+        return settings.steps
+    per_execution = steps_per_execution(settings.model)
+    return -(-settings.steps // per_execution) * per_execution
+
+
 def _divide_steps(settings: Settings, count: int | None) -> int | None:
     """Return the steps in which the ranks take an epoch's batches, or None for all ``count``."""
     steps = settings.steps
@@ -324,7 +333,8 @@ def _divide_steps(settings: Settings, count: int | None) -> int | None:
 def _validation_batches(samples: Samples, settings: Settings) -> Share:
     """Return all batches of validation arrays, of which ``steps`` limits the rows."""
     batch_size = _batch_size(len(samples), settings)
-    rows = min(len(samples), batch_size * settings.steps) if settings.steps else len(samples)
+    steps = _steps_taken(settings)
+    rows = min(len(samples), batch_size * steps) if steps else len(samples)
     return RowShare(samples, Order(rows, batch_size, False, ()))
 
 
