@@ -50,13 +50,14 @@ count = lambda batch, logs: faults.append(resource.getrusage(resource.RUSAGE_SEL
 counter = keras.callbacks.LambdaCallback(on_train_batch_end=count)
 x = np.ones((40, 1024), "float32")
 model.fit(x, x, batch_size=2, verbose=0, callbacks=[counter])
-assert statistics.median(np.diff(faults)) < 500, np.diff(faults)
+assert statistics.median(np.diff(faults)) < {most}, np.diff(faults)
 """
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("backend", ["torch", "tensorflow"])
-def test_so_does_a_step_of_keras(launch: Launch, monkeypatch, backend: str) -> None:
+# The gradients have 24,600 pages. TensorFlow allocates them on threads, which keep only one heap.
+@pytest.mark.parametrize(("backend", "most"), [("torch", 500), ("tensorflow", 12_000)])
+def test_so_does_a_step_of_keras(launch: Launch, monkeypatch, backend: str, most: int) -> None:
     monkeypatch.setenv("KERAS_BACKEND", backend)
-    done = launch(FIT)
+    done = launch(FIT.format(most=most))
     assert done.code == 0, done.err
