@@ -84,7 +84,10 @@ def test_the_documented_scripts_and_the_digits_job(tmp_path: Path) -> None:
     blocks = re.findall(r"```python\n(.*?)```", pages, re.DOTALL)
     readme, *guide = [block for block in blocks if "import hpc_dl.keras" in block]
     assert guide
-    (tmp_path / "guide.py").write_text("".join([readme, WITHOUT_OTHER_FRAMEWORKS, *guide]))
+    # Keras itself imports TensorFlow when it saves a model.
+    training, *saving = readme.partition("if hvd.rank() == 0:")
+    parts = [training, WITHOUT_OTHER_FRAMEWORKS, *saving, *guide]
+    (tmp_path / "guide.py").write_text("".join(parts))
     options = ["--framework", "keras", "--epochs", 5, "--run-dir", tmp_path / "run"]
     scripts = {
         "guide": Script(tmp_path, [tmp_path / "guide.py"]),
