@@ -12,7 +12,7 @@ from pathlib import Path
 
 from hpc_dl.core.json_lines import parse_object, read_log
 from hpc_dl.core.run_files import OUTCOME
-from hpc_dl.core.start_record import (
+from hpc_dl.core.start_events import (
     ASKED,
     BEGAN,
     CONTINUED,

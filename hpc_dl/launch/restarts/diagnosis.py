@@ -6,7 +6,7 @@ import signal
 from typing import Dict, Mapping, NamedTuple, Optional, Sequence
 
 from hpc_dl.core.run_files import RESTARTS
-from hpc_dl.core.start_record import Event
+from hpc_dl.core.start_events import Event
 from hpc_dl.launch.restarts.ending import DEVICE_ERROR, HANG, LAUNCH_FAILURE, OUT_OF_MEMORY
 from hpc_dl.launch.restarts.files import read_lines
 

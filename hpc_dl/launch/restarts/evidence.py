@@ -7,10 +7,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Container, List, Mapping, Optional
 
-from hpc_dl.core import start_record
+from hpc_dl.core import start_events, start_record
 from hpc_dl.core.old_marks import read_marks
 from hpc_dl.core.run_files import HANGS, OOM_KILL, OUTCOME, PREDICTED, RECORD, REWROTE, SAVES
-from hpc_dl.core.start_record import FROM_SCRATCH, MONITOR, REFUSED, WORKER, Event
+from hpc_dl.core.start_events import FROM_SCRATCH, MONITOR, REFUSED, WORKER, Event
 from hpc_dl.launch.restarts.files import file_size, modified, read_lines, read_text
 
 #: Seconds before the end of a job within which an out-of-memory kill may be its cause.
@@ -39,7 +39,7 @@ def read_record(run: str, with_left: bool = False) -> List[Event]:
     if word == "finished" and os.path.exists(folder / "unobserved"):  # an old mark
         word = "unobserved"
     if word:
-        events.append(Event(start_record.ENDED, start_record.SCRIPT, word, reason))
+        events.append(Event(start_events.ENDED, start_events.SCRIPT, word, reason))
     return events + start_record.read_left(folder) if with_left else events
 
 
@@ -48,7 +48,7 @@ def hang_event(hang: Mapping[str, Any]) -> Event:
     hosts = list(set(hang["hosts"]))
     ranks = hang["members"] or hang["ranks"]
     return Event(
-        start_record.HUNG,
+        start_events.HUNG,
         MONITOR,
         text=hang["message"],
         rank=ranks[0] if ranks else None,
@@ -91,7 +91,7 @@ class Evidence:
         at = modified(self._oom_kill)
         if at != self._earlier_kill and at / 1e9 >= time.time() - OOM_SECONDS:
             texts = [str(entry.get("message", "")) for entry in read_lines(self._oom_kill)]
-            events += [Event(start_record.OOM_KILLED, MONITOR, text=text) for text in texts if text]
+            events += [Event(start_events.OOM_KILLED, MONITOR, text=text) for text in texts if text]
         return events
 
     def has_progress(self, since: int) -> Optional[bool]:

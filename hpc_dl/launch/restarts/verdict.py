@@ -7,8 +7,8 @@ import os
 import signal
 from typing import NamedTuple, Optional, Sequence, Tuple
 
-from hpc_dl.core import start_record as record
-from hpc_dl.core.start_record import BEGAN, CRASHED, ENDED, RANK, Event, last_training, select
+from hpc_dl.core import start_events
+from hpc_dl.core.start_events import BEGAN, CRASHED, ENDED, RANK, Event, last_training, select
 from hpc_dl.launch.restarts.diagnosis import (
     FATAL_ERROR,
     Crash,
@@ -91,7 +91,7 @@ def classify(start: Start) -> Verdict:
         if not _hides_failure(start):
             return Verdict(_FINISHED)
         word = ""
-    for refusal in select(start.events, record.REFUSED)[-1:]:
+    for refusal in select(start.events, start_events.REFUSED)[-1:]:
         word, reason = "end", refusal.text
         code = 1 if code in (0, os.EX_TEMPFAIL, _TERMINATED) else code
     if word == "end":
@@ -101,7 +101,7 @@ def classify(start: Start) -> Verdict:
 
     verdict = _classify_unfinished(start, word, reason)
     ending = verdict.ending
-    from_scratch = select(start.events, record.FROM_SCRATCH)
+    from_scratch = select(start.events, start_events.FROM_SCRATCH)
     # Ranks that have missed the signal believe that they have run to the end.
     has_missed_signal = start.is_ending and any(x.why == "unobserved" for x in start.events)
     if ran_to_end(start.events) and not has_missed_signal:
@@ -123,12 +123,16 @@ def classify(start: Start) -> Verdict:
 def _last_word(start: Start) -> Tuple[str, str]:
     """Return the ``why`` and the text of the last end, as the other events correct it."""
     events = start.events
-    runners = (record.WORKER, record.SHELL, record.SCRIPT)
-    ends = [x for x in select(record.after_last(events, BEGAN, *runners), ENDED, *runners) if x.why]
+    runners = (start_events.WORKER, start_events.SHELL, start_events.SCRIPT)
+    ends = [
+        x
+        for x in select(start_events.after_last(events, BEGAN, *runners), ENDED, *runners)
+        if x.why
+    ]
     word, reason = (ends[-1].why, ends[-1].text) if ends else ("", "")
-    if word in ("", "finished", "unobserved", "stopped") and record.final_saves(events):
+    if word in ("", "finished", "unobserved", "stopped") and start_events.final_saves(events):
         return "saved", ""  # by a program of a shell script, which may exit with any code
-    has_stopped = bool(select(last_training(events), record.STOPPED))
+    has_stopped = bool(select(last_training(events), start_events.STOPPED))
     if select(events, BEGAN, RANK):
         # The command itself may have signaled its ranks, as `timeout` and torchrun do.
         has_stopped = has_answered(events) and bool(start.request)
@@ -146,17 +150,19 @@ def _last_word(start: Start) -> Tuple[str, str]:
 
 def has_answered(events: Sequence[Event]) -> bool:
     """Return whether a script has taken the stop request, and has not finished all the same."""
-    is_asked = select(record.after_last(events, ENDED, RANK), record.ASKED)
-    is_stopped = select(last_training(events), record.STOPPED)
-    return bool(is_asked or is_stopped or record.final_saves(events))
+    is_asked = select(start_events.after_last(events, ENDED, RANK), start_events.ASKED)
+    is_stopped = select(last_training(events), start_events.STOPPED)
+    return bool(is_asked or is_stopped or start_events.final_saves(events))
 
 
 def ran_to_end(events: Sequence[Event]) -> bool:
     """Return whether every rank has run the script to its end."""
-    is_stopped = select(last_training(events), record.STOPPED) or record.final_saves(events)
+    is_stopped = select(last_training(events), start_events.STOPPED) or start_events.final_saves(
+        events
+    )
     if select(events, BEGAN, RANK) and (is_stopped or _is_training(events)):
         return False  # The workers have only run a launcher, and its ranks have not finished.
-    left = select(events, record.LEFT)
+    left = select(events, start_events.LEFT)
     return bool(left) and len({event.rank for event in left}) == left[0].size
 
 
@@ -176,7 +182,7 @@ def _hides_failure(start: Start) -> bool:
         lines = [line for line in start.log.splitlines() if not line.startswith("hpc-dl: ")]
         is_last_word = bool(lines) and lines[-1].startswith("srun: error:")
         return is_last_word and bool(explain_failed_launch(start.log)) and not ran_to_end(events)
-    if select(events, record.REFUSED) or current_hang(events):
+    if select(events, start_events.REFUSED) or current_hang(events):
         return True
     is_training = _is_training(events)
     crashes = select(last_training(events), CRASHED)
@@ -196,14 +202,14 @@ def _hides_failure(start: Start) -> bool:
 
 def current_hang(events: Sequence[Event]) -> Optional[Event]:
     """Return the hang for which the ranks were killed, unless torchrun has restarted them."""
-    since = record.launch_time(events)
-    return next((x for x in select(events, record.HUNG) if x.time >= since), None)
+    since = start_events.launch_time(events)
+    return next((x for x in select(events, start_events.HUNG) if x.time >= since), None)
 
 
 def first_crash(events: Sequence[Event]) -> Event:
     """Return the last training's first report of a failure, with the first exit code, or 0."""
     crashes = select(last_training(events), CRASHED)
-    report = next((crash for crash in crashes if crash.by != record.SHELL), Event(CRASHED))
+    report = next((crash for crash in crashes if crash.by != start_events.SHELL), Event(CRASHED))
     return report._replace(code=next((crash.code for crash in crashes if crash.code), 0))
 
 
@@ -215,13 +221,13 @@ def _find_failure(start: Start, crash: Optional[Crash]) -> Optional[Failure]:
     """Return what has ended the script, unless that is an error of its own or unknown."""
     events, log = start.events, start.log
     first = first_crash(events)
-    kills = select(events, record.OOM_KILLED)
+    kills = select(events, start_events.OOM_KILLED)
     oom_kill = kills[-1].text if kills else slurm_oom_kill(log)
     failure = explain_failure(first.error, log, oom_kill, first.node, first.rank)
     hang = current_hang(events)
     if hang is None and failure is None:
         # torchrun's restart after a hang often fails on what the first attempt left in its store.
-        hang = next(iter(select(events, record.HUNG)), None)
+        hang = next(iter(select(events, start_events.HUNG)), None)
     if hang is not None:  # The ranks' errors are consequences of the kill.
         return hang_failure(hang)
     if failure is None and not first.error:
@@ -231,7 +237,9 @@ def _find_failure(start: Start, crash: Optional[Crash]) -> Optional[Failure]:
         return failure
     if select(events, BEGAN, RANK):
         return abort if _is_training(events) else None
-    return None if abort.rank in [event.rank for event in select(events, record.LEFT)] else abort
+    return (
+        None if abort.rank in [event.rank for event in select(events, start_events.LEFT)] else abort
+    )
 
 
 def _classify_unfinished(start: Start, word: str, reason: str) -> Verdict:

@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
-from hpc_dl.core import start_record
+from hpc_dl.core import start_events, start_record
 from hpc_dl.core.old_marks import read_marks
 from hpc_dl.core.run_files import CANCEL, RECORD
 from hpc_dl.errors import HpcDlError
@@ -110,5 +110,5 @@ def _mark_cancelled(folder: Path) -> bool:
 
 def _has_no_handler(folder: Path) -> bool:
     start = folder / "slurm" / RECORD
-    events = start_record.read(start, start_record.UNHANDLED) + read_marks(start)
-    return bool(start_record.select(events, start_record.UNHANDLED))
+    events = start_record.read(start, start_events.UNHANDLED) + read_marks(start)
+    return bool(start_events.select(events, start_events.UNHANDLED))

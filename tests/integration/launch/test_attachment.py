@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from launcher_variables import LAUNCHER_VARIABLES
 
-from hpc_dl.core import run_files, start_record
+from hpc_dl.core import run_files, start_events, start_record
 from hpc_dl.core.launcher_env import ATTACH, RUN_DIR, STARTED_BEFORE
 
 pytestmark = pytest.mark.system
@@ -60,4 +60,4 @@ def test_an_exit_code_is_recorded_unless_it_is_caught(end: str, code: int, tmp_p
     done = subprocess.run(command, cwd=tmp_path, env=environ, capture_output=True, timeout=120)
     last = start_record.read(record)[-1]
     assert (done.returncode, last.code) == (code, code), done.stderr
-    assert last.kind == (start_record.CRASHED if code else start_record.ENDED)
+    assert last.kind == (start_events.CRASHED if code else start_events.ENDED)

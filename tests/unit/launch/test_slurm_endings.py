@@ -3,6 +3,7 @@
 import json
 import os
 import shlex
+import subprocess
 import sys
 from pathlib import Path
 
@@ -10,11 +11,11 @@ import pytest
 from fake_slurm import Job
 
 from hpc_dl.core.run_files import RESTARTS
-from hpc_dl.core.start_record import CRASHED, Event
+from hpc_dl.core.start_events import CRASHED, Event
 from hpc_dl.launch.restarts.diagnosis import find_crash
 from hpc_dl.launch.restarts.ending import FAILED, FINISHED, RAN_TO_END, STOPPED, read_ending
 from hpc_dl.launch.restarts.files import read_lines
-from hpc_dl.launch.slurm import record
+from hpc_dl.launch.slurm import record, supervisor
 
 pytestmark = pytest.mark.system
 
@@ -152,6 +153,32 @@ def cases():
 
 @pytest.mark.parametrize(("script", "event"), list(cases()))
 def test_the_end_of_a_start(tmp_path: Path, script: str, event: str) -> None:
+    check_ending(tmp_path, script, event, supervisor.__file__)
+
+
+@pytest.fixture(scope="module")
+def released_supervisor(tmp_path_factory: pytest.TempPathFactory) -> str:
+    """The supervisor of 0.6.0, from git's history."""
+    folder = tmp_path_factory.mktemp("released")
+    command = ["git", "archive", "d1f10255", "hpc_dl/core", "hpc_dl/launch"]
+    done = subprocess.run(command, cwd=Path(__file__).parents[3], capture_output=True, timeout=60)
+    if done.returncode:
+        pytest.skip("this checkout lacks the release")
+    subprocess.run(["tar", "-xC", folder], input=done.stdout, check=True, timeout=60)
+    return str(folder / "hpc_dl/launch/slurm/supervisor.py")
+
+
+@pytest.mark.slow
+@pytest.mark.needs("git")
+@pytest.mark.parametrize("script", ["exits with 0", "has ended"])
+@pytest.mark.parametrize("event", ["warning", "preemption", "crash", "hang"])
+def test_a_job_of_0_6_0_keeps_its_supervisor(
+    tmp_path: Path, released_supervisor: str, script: str, event: str
+) -> None:
+    check_ending(tmp_path, script, event, released_supervisor)
+
+
+def check_ending(tmp_path: Path, script: str, event: str, program: str) -> None:
     job = Job(tmp_path)
     (tmp_path / "script.py").write_text(PRELUDE + SCRIPTS[script])
     (job.bin / "srun.py").write_text(SRUN)
@@ -164,7 +191,8 @@ def test_the_end_of_a_start(tmp_path: Path, script: str, event: str) -> None:
         f"exec {first}"
     )
     text = job.render().replace("\n", "\nexec >>job.log 2>&1\n", 1)
-    ended = job.start_script(text, ranks)
+    assert supervisor.__file__ in text
+    ended = job.start_script(text.replace(supervisor.__file__, program), ranks)
     log = (tmp_path / "job.log").read_text()
     ending = record.ending(job.run)
     assert ending is not None, log

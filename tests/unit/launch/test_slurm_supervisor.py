@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from fake_slurm import Job, ranks
 
-from hpc_dl.core.start_record import ENDED, SCRIPT, Event
+from hpc_dl.core.start_events import ENDED, SCRIPT, Event
 from hpc_dl.launch.restarts.ending import SIGNAL, Ending
 from hpc_dl.launch.restarts.policy import END, REQUEUE, RESTART, Restarts, decide
 from hpc_dl.launch.restarts.verdict import Start, classify

@@ -8,7 +8,7 @@ import pytest
 
 from hpc_dl.core import start_record
 from hpc_dl.core.old_marks import read_marks
-from hpc_dl.core.start_record import Event
+from hpc_dl.core.start_events import Event
 from hpc_dl.launch.restarts.ending import CANCEL, FINISHED, PREEMPTION, SIGNAL, TIME_LIMIT
 from hpc_dl.launch.restarts.evidence import read_record
 from hpc_dl.launch.restarts.policy import END, Restarts, decide
