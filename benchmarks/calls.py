@@ -8,6 +8,7 @@ table has the median times, and the median and the range of the ratios within a 
 """
 
 import argparse
+import gc
 import importlib
 import json
 import math
@@ -103,6 +104,9 @@ class Timer:
             }
             calls = {name: self._warm_up(variants[name], row.calls) for name in variants}
             seconds: dict[str, list[float]] = {name: [] for name in variants}
+            # A full collection of the frameworks' objects takes longer than most turns.
+            gc.freeze()
+            gc.collect()
             start = time.perf_counter()
             for number in range(self._rounds):
                 is_late = self._slowest(time.perf_counter() - start) > ROW_SECONDS
@@ -110,6 +114,7 @@ class Timer:
                     break
                 for name in reversed(variants) if number % 2 else variants:
                     seconds[name].append(self._turn(variants[name], calls[name]))
+            gc.unfreeze()
         peers = [name for name in variants if name != OURS and variants[name].is_peer]
         return Measured(row.name, row.goal, peers, seconds)
 

@@ -21,7 +21,7 @@ import warnings
 import numpy as np
 import torch
 from PIL import Image
-from torch.utils.data import DataLoader, Dataset, RandomSampler, SubsetRandomSampler, TensorDataset
+from torch.utils.data import DataLoader, Dataset, RandomSampler, SubsetRandomSampler
 
 import hpc_dl.torch as hvd
 
@@ -108,7 +108,7 @@ def compare_first_batches() -> None:
 
 
 def main() -> None:
-    """Compare the loaders on images, and on tensors in memory, which show the cost per batch."""
+    """Compare the loaders on images, and on the first batch of long epochs."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=15)
     parser.add_argument("--batches", type=int, default=8, help="of images in an epoch")
@@ -117,7 +117,6 @@ def main() -> None:
     hvd.init()
     torch.set_num_threads(1)
     compare("images", Photos(options.batches * BATCH_SIZE), 4, options.rounds)
-    compare("tensors", TensorDataset(torch.zeros(400 * BATCH_SIZE, 64)), 0, options.rounds)
     compare_first_batches()
 
 
