@@ -21,7 +21,7 @@ from waiting import wait_until
 from hpc_dl.comm import Communicator, Op, make
 from hpc_dl.comm.mpi.communicator import read_status
 from hpc_dl.comm.mpi.cuda import mpi_library
-from hpc_dl.comm.rows import Rows
+from hpc_dl.comm.small_collectives import Rows
 from hpc_dl.errors import HpcDlError, OptionError
 from hpc_dl.testing.conformance import CommunicatorConformance, PointToPointConformance
 from hpc_dl.testing.conformance.allreduce import AllreduceConformance
@@ -227,7 +227,7 @@ class TestMoreThanMpiCounts(GathersConformance, PointToPointConformance):
     def comm(cls) -> Iterator[Communicator]:
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr("hpc_dl.comm.mpi.large_count.MAX_COUNT", 100)
-            patch.setattr("hpc_dl.comm.rows.SLOT_BYTES", 8)
+            patch.setattr("hpc_dl.comm.small_collectives.SLOT_BYTES", 8)
             comm, _ = make("mpi")
             yield comm
             comm.close()

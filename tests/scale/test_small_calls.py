@@ -5,7 +5,7 @@ import pytest
 import torch
 
 import hpc_dl.torch as hvd
-from hpc_dl.comm.rows import TABLE_BYTES, Rows, allgather_slots, alltoall_slots
+from hpc_dl.comm.small_collectives import TABLE_BYTES, Rows, allgather_slots, alltoall_slots
 from scale.harness import SIZES, MirrorCommunicator, measured
 
 pytestmark = pytest.mark.system

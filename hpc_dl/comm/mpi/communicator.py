@@ -25,10 +25,10 @@ from hpc_dl.comm.mpi.library import MPI
 from hpc_dl.comm.mpi.native_allreduce import MPI_OPS, mpi_reduces
 from hpc_dl.comm.mpi.waiting import abandoned, wait_beside_training, wait_with_backoff
 from hpc_dl.comm.protocol import ANY, FEW_RANKS, Array, Op, Status, Work
-from hpc_dl.comm.rows import Rows, allgather_slots, alltoall_slots, row_bytes
 from hpc_dl.comm.shm import memory as node_memory
 from hpc_dl.comm.shm.collectives import SMALL_BYTES, STAGE_BYTES, NodeCollectives
 from hpc_dl.comm.shm.memory import CACHE_LINE
+from hpc_dl.comm.small_collectives import Rows, allgather_slots, alltoall_slots, row_bytes
 from hpc_dl.comm.small_sums import QuickSums, is_small
 from hpc_dl.comm.stall import ArrivalCounters
 from hpc_dl.comm.through_host import ThroughHost

@@ -21,7 +21,7 @@ from hpc_dl.comm.mpi import large_count
 from hpc_dl.comm.mpi.library import MPI
 from hpc_dl.comm.mpi.waiting import wait_with_backoff
 from hpc_dl.comm.protocol import Array
-from hpc_dl.comm.rows import Rows, row_bytes
+from hpc_dl.comm.small_collectives import Rows, row_bytes
 
 #: Chunk size. Including its header, a chunk stays below Open MPI's eager limit of 64 KB for TCP.
 PIECE_BYTES = 60 * 1024

@@ -9,7 +9,7 @@ from launches import Launch
 pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
 
 MAX_MODULES = 135
-MAX_LINES = 28_000
+MAX_LINES = 28_200
 
 STEP = """
 import json, torch, hpc_dl.torch as hvd

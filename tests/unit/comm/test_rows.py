@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from hpc_dl.comm.rows import SLOT_BYTES, Rows, allgather_slots, alltoall_slots
+from hpc_dl.comm.small_collectives import SLOT_BYTES, Rows, allgather_slots, alltoall_slots
 from hpc_dl.testing import run_threads
 
 SIZE = 3
