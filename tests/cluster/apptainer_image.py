@@ -47,6 +47,9 @@ def build_image(folder: Path, is_unpacked: bool = False) -> Path:
         if not path.startswith(str(root)):
             # Python's own library may be in a home directory, which the container does not have.
             copy(Path(path), root / ("lib/" + Path(path).name if "libpython" in path else path[1:]))
+    (root / ".singularity.d").mkdir()
+    (root / ".singularity.d/runscript").write_text('#!/bin/sh\nexec "$@"\n')
+    (root / ".singularity.d/runscript").chmod(0o755)
     (root / "etc").mkdir(exist_ok=True)
     for name in ("passwd", "group"):
         (root / "etc" / name).touch()

@@ -84,7 +84,8 @@ class SteeredJob:
             # The frameworks are mounted, because copying them into the image would take minutes.
             packages = sysconfig.get_path("purelib")
             self.variables |= {"APPTAINER_BIND": packages, "APPTAINERENV_PYTHONPATH": packages}
-            self.variables |= {"APPTAINER_NO_MOUNT": "tmp"}
+            if users is None:  # Root in a container of CI lacks some capabilities.
+                self.variables["APPTAINER_NO_PRIVS"] = "1"
         if users is not None:
             os.chown(folder, UIDS["alice"], GROUP)
         self.submit()

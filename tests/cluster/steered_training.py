@@ -46,10 +46,10 @@ def main() -> None:
             pause = 0 if (HERE / "hurry").exists() else 1
             if pause:
                 note("stepped", step=step, begin=begin)
-            checkpoint.step(step + 1)
             if step == begin:
                 checkpoint.save(step + 1)
                 note("saved", begin=begin, nodes=nodes)
+            checkpoint.step(step + 1)
             if is_ordered("hang", rank=1):
                 time.sleep(1000)
             if is_ordered("crash", rank=0):

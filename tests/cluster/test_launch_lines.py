@@ -1,6 +1,7 @@
 """Other people's batch scripts, with nothing but `hpc-dl supervise` before their launch line."""
 
 import json
+import os
 import re
 import tempfile
 from collections.abc import Iterator
@@ -65,7 +66,7 @@ LINES = {
 SOURCES = {"ddp": DDP, "hvd": TORCH}
 
 BY_SLURM = (
-    '--nnodes="$SLURM_JOB_NUM_NODES" --nproc_per_node="$SLURM_GPUS_ON_NODE" '
+    '--nnodes="$SLURM_JOB_NUM_NODES" --nproc_per_node="$SLURM_GPUS_PER_NODE" '
     '--rdzv_id="$SLURM_JOB_ID" --rdzv_backend=c10d --rdzv_endpoint="$MASTER_ADDR:29500"'
 )
 RESUBMIT = '#SBATCH --signal=B:SIGUSR1@20\nagain() {\n  sbatch "$0"\n}\ntrap again SIGUSR1\n'
@@ -105,7 +106,7 @@ REFUSED = {
     "ibex": ("put them into a script", LINES["loop"]),
 }
 #: The number of jobs that run at a time, each on two nodes of its own, with a third to move to.
-AT_ONCE = 8
+AT_ONCE = int(os.environ.get("HPC_DL_TEST_JOBS_AT_ONCE", "8"))
 
 
 def survive(cluster: Cluster, folder: Path, lines: dict[str, str], source: str, **more) -> None:

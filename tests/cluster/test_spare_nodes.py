@@ -61,9 +61,9 @@ def test_a_spare_replaces_a_dead_node_and_the_next_death_requeues(
         spare = job.wait_for_start(2)[1]
         assert job.shown("Restarts") == "0"
     with dead(cluster, spare, is_silent=False):
-        job.wait_for_start(3)
-        assert job.shown("Restarts") == "1"
-        assert job.finish() == weights
+        job.wait(lambda: job.shown("Restarts") == "1", "its requeue")
+    job.wait_for_start(3)  # The partition has too few nodes to do without both.
+    assert job.finish() == weights
 
 
 @pytest.mark.slow
