@@ -450,7 +450,10 @@ def accept_removed_argument(package: Any) -> None:
         kwargs.pop("experimental_run_tf_function", None)
         return original(*args, **kwargs)
 
-    package.Model.compile = compile_model
+    # Keras loads a model without its optimizer if its `compile` is not that of the base class.
+    for kind in package.Model.__mro__:
+        if kind is package.Model or vars(kind).get("compile") is original:
+            kind.compile = compile_model
 
 
 @patch(

@@ -67,6 +67,9 @@ for name, stop in (word.split(":") for word in sys.argv[1:]):
         np.save(name, model.get_weights()[0])
         print(name, "has", len(set(losses)), "losses")
 if "guide:-1" in sys.argv:
+    model.save(path := f"rank{hvd.rank()}.keras")
+    print("loaded after", int(hvd.load_model(path).optimizer.iterations), "steps", flush=True)
+    hvd.allgather_object(None)
     model.optimizer.lr
 """
 
@@ -116,6 +119,7 @@ def test_horovods_recipe_and_a_run_of_0_5_0(launch, tmp_path):
     words = ["upgraded:4", "upgraded:-1", "resumed:4", "resumed:-1", "guide:-1"]
     done = launch(HOROVOD, *words, options=options, code=1)
     assert "guide has 2 losses" in done.stdout
+    assert "loaded after 9 steps" in done.stdout
     weights = {path.stem: np.load(path) for path in tmp_path.glob("*.npy")}
     np.testing.assert_array_equal(weights["upgraded"], weights["old"])
     np.testing.assert_array_equal(weights["resumed"], weights["guide"])
