@@ -5,11 +5,13 @@ import re
 import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import get_args
 from urllib.parse import quote
 
 from hpc_dl.core.framework_variables import HASH_SEED
 from hpc_dl.core.launcher_env import RUN_DIR_OPTION
 from hpc_dl.launch.driver.allocation import require_allocation
+from hpc_dl.launch.slurm.settings import Runtime
 
 WORKER = "hpc_dl.launch.worker"
 _PYTHON = re.compile(r"python(3(\.\d+t?)?)?")
@@ -24,6 +26,9 @@ _LAUNCHERS = (
     "torch.distributed.launch",
     "torch.distributed.run",
 )
+#: The programs that enter a container, and the options with which srun does.
+_RUNTIMES = (*get_args(Runtime), "ch-run", "docker", "enroot", "podman", "sarus")
+_CONTAINER_OPTIONS = ("--container", "--environment")
 #: Starts Python again with these arguments, but without the worker if it lacks hpc_dl. A container
 #: may share no file with the host and have any Python 3, so this is passed to ``python -c``.
 _CHOOSE_WORKER = f"""\
@@ -84,6 +89,9 @@ def with_worker(command: Sequence[str]) -> list[str] | None:
 def for_containers(command: Sequence[str], given: Sequence[str], run: Path) -> list[str]:
     """Adapt a command to a Python that may lack hpc_dl, the job's variables or the run directory.
 
+    Only a command that visibly enters a container looks for hpc_dl first, because that starts each
+    interpreter twice, and does not survive a wrapper that runs ``eval "$@"``.
+
     Args:
         command: The result of `with_worker`. Any other command is returned unchanged.
         given: The command as the user has written it.
@@ -97,13 +105,30 @@ def for_containers(command: Sequence[str], given: Sequence[str], run: Path) -> l
         return list(command)
     # A Python without hpc_dl, or with an earlier release, ignores this option.
     rest = [f"-X{RUN_DIR_OPTION}={quote(os.fsencode(run))}", *command[end:]]
-    if WORKER in given or not any(map(is_python, given)):
+    if WORKER in given or not _enters_container(command[:start]):
         return [*command[:end], *rest]
-    # Wrappers that end in `exec $*`, as those for binding GPUs often do, split words at spaces,
-    # and `apptainer run` evaluates them in double quotes.
+    return [*command[:end], "-c", _probe(), *command[start:end], *rest]
+
+
+def may_lack_worker(command: Sequence[str]) -> bool:
+    """Return whether a result of `for_containers` runs its script even without hpc_dl."""
+    return _probe() in command
+
+
+def _enters_container(launcher: Sequence[str]) -> bool:
+    """Return whether the words before Python, or shell code among them, name a container runtime."""
+    words = " ".join(launcher).split()
+    return any(os.path.basename(x) in _RUNTIMES or x.startswith(_CONTAINER_OPTIONS) for x in words)
+
+
+def _probe() -> str:
+    """Return `_CHOOSE_WORKER` as one word without spaces.
+
+    Wrappers that end in ``exec $*``, as those for binding GPUs often do, split words at spaces, and
+    ``apptainer run`` evaluates them in double quotes.
+    """
     escaped = re.sub(r"[\s'\\]", lambda found: rf"\x{ord(found[0]):02x}", _CHOOSE_WORKER)
-    code = f"exec('{escaped}')"
-    return [*command[:end], "-c", code, *command[start:end], *rest]
+    return f"exec('{escaped}')"
 
 
 def _skip_options(command: Sequence[str], position: int) -> int:

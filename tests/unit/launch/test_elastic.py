@@ -284,6 +284,8 @@ def evict_ranks(
         code = pool.submit(supervisor.wait)
         try:
             for number in range(size - 1, size - 1 + hangs):
+                # A member may connect before `start_member` has returned to the supervisor.
+                assert wait_until(partial(supervisor._running.__contains__, number), 60)
                 assert wait_until(partial(roster.connected.__contains__, number), 60)
                 assert wait_until(lambda: supervisor._has_begun, 60)
                 host = (supervisor._log.hosts[number],)
