@@ -1,7 +1,7 @@
 # `make help` lists the targets.
 #
 # Variables:
-#   PYTHON3      the Python (3.11 or newer) that creates .venv
+#   PYTHON3      the Python that creates .venv; the tests are made for that of .python-version
 #   PIP_ARGS     more arguments for every `pip install`. Where the package index's torch is a
 #                CUDA build and this machine has no GPU, name PyTorch's CPU index here:
 #                    make demo PIP_ARGS='--extra-index-url <index of CPU wheels>'
@@ -31,7 +31,7 @@ COMPILE := $(PYTHON) -W ignore -m compileall -qq -j 0 -x '/tests/|/transformers/
 HPC_DL := $(PYTHON) -m hpc_dl.cli
 CUDA_PYTHON := .venv-cuda/bin/python
 CUDA_PIP := $(CUDA_PYTHON) -m pip --disable-pip-version-check install -q --no-compile \
-            -c .venv-cuda/constraints.txt $(PIP_ARGS)
+            -c tests/constraints.txt $(PIP_ARGS)
 ON_MOCK_GPUS := tests/support/mock_gpus/run.sh $(CUDA_PYTHON)
 ON_GPUS = "$(or $(GPU_PYTHON),$(PYTHON))"
 RECIPE := setup.cfg pyproject.toml Makefile tests/constraints.txt
@@ -71,9 +71,9 @@ help:
 # --- the environment ---------------------------------------------------------------------------
 
 .venv/stamp-python:
-	@"$(PYTHON3)" -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { \
-	    echo 'Python 3.11 or newer is needed: make PYTHON3=/path/to/python3.11 ...' \
-	         '(apt: python3.11, dnf: python3.11, or a module of your site)' >&2; exit 1; }
+	@"$(PYTHON3)" -c 'import sys; sys.exit(sys.version_info < (3, 13))' || { \
+	    echo 'Python 3.13 or newer is needed: make PYTHON3=/path/to/python3.14 ...' \
+	         '(apt: python3.14, dnf: python3.14, or a module of your site)' >&2; exit 1; }
 	@"$(PYTHON3)" -m venv .venv || { \
 	    echo 'This Python cannot create virtual environments: apt: python3-venv, dnf: python3-pip;' \
 	         'or name another with PYTHON3=' >&2; exit 1; }
@@ -101,10 +101,8 @@ venv: .venv/stamp-all
 horovod: .venv/stamp-all
 	$(HPC_DL) horovod build
 
-# The mock is written for this version of torch.
 .venv-cuda/stamp: $(RECIPE)
 	"$(PYTHON3)" -m venv .venv-cuda
-	sed 's/^torch==.*/torch==2.14.1/' tests/constraints.txt > .venv-cuda/constraints.txt
 	@# Meanwhile the pip of .venv may be writing this project's metadata.
 	$(CUDA_PIP) torch
 	$(CUDA_PIP) -e '.[torch,mpi,jobs,kernels,lightning,transformers]' \

@@ -3,7 +3,7 @@
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
@@ -20,7 +20,6 @@ from hpc_dl.launch.restarts.ending import FINISHED
 from hpc_dl.observe.metrics import is_number
 from hpc_dl.observe.plots import check_figure_path, comparison
 
-Command = TypeVar("Command", bound=Callable[..., Any])
 #: The runs of one row: a single run, or those that ``--over`` averages.
 Row = Sequence[Result]
 
@@ -28,7 +27,7 @@ Row = Sequence[Result]
 _PLACES = {FINISHED: 0, DIVERGED: 2, UNREADABLE: 3}
 
 
-def comparison_options(function: Command) -> Command:
+def comparison_options[Command: Callable[..., Any]](function: Command) -> Command:
     """Add the options that ``compare`` shares with ``sweep report``."""
     options = [
         click.option(

@@ -19,7 +19,7 @@ from hpc_dl.errors import MismatchError
 T = TypeVar("T")
 
 
-def run_threads(size: int, function: Callable[["ThreadsCommunicator"], T]) -> list[T]:
+def run_threads[T](size: int, function: Callable[["ThreadsCommunicator"], T]) -> list[T]:
     """Run ``function(communicator)`` on ``size`` threads and return the results in rank order.
 
     If a rank raises an exception, the other ranks are aborted and the exception is re-raised.

@@ -1,7 +1,6 @@
 """Build queries and helpers that scripts import, as in ``horovod.common.util``."""
 
 from collections.abc import Sequence
-from typing import TypeVar
 
 from hpc_dl.world import ccl_built, ddl_built, gloo_built, gpu_available, mpi_built, nccl_built
 
@@ -15,10 +14,8 @@ __all__ = [
     "split_list",
 ]
 
-T = TypeVar("T")
 
-
-def split_list(items: Sequence[T], count: int, /) -> list[Sequence[T]]:
+def split_list[T](items: Sequence[T], count: int, /) -> list[Sequence[T]]:
     """Split a list into ``count`` consecutive parts, of which the first may be one item longer.
 
     Optimizers that are derived from Horovod's source use this to group their parameters.

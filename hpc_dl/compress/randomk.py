@@ -55,7 +55,7 @@ class RandomK(AllReduced):
 
     def rounds(
         self, x: Floats, out: Floats, residual: Floats | None, state: State, unit: Unit, step: Step
-    ) -> Generator[Round, None, None]:
+    ) -> Generator[Round]:
         """Average the drawn entries."""
         run, count, total = self._runs(len(x))
         drawn = draw(key_of("randomk", step.seed, unit.label, step.number), count, total)

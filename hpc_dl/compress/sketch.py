@@ -85,7 +85,7 @@ class Sketch(AllReduced):
 
     def rounds(
         self, x: Floats, out: Floats, residual: Floats | None, state: State, unit: Unit, step: Step
-    ) -> Generator[Round, None, None]:
+    ) -> Generator[Round]:
         """Average the sketches, and recover the same entries on all ranks."""
         sketch = self._sketch(len(x), key_of("sketch", step.seed, unit.label, step.number))
         buffer = sketch.encode(x)

@@ -78,7 +78,7 @@ class TernGrad(AllReduced):
 
     def rounds(
         self, x: Floats, out: Floats, residual: Floats | None, state: State, unit: Unit, step: Step
-    ) -> Generator[Round, None, None]:
+    ) -> Generator[Round]:
         """Agree on the scales, then sum ternary values."""
         scales = np.array([self._scale(x[s.offset : s.stop]) for s in unit.segments], np.float32)
         yield Round(scales, "max")

@@ -6,9 +6,8 @@ libraries have saved it, so a saved name matches any name that differs only in t
 """
 
 from collections.abc import Iterable, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
-T = TypeVar("T")
 _WRAPPED = "_orig_mod"
 
 
@@ -28,12 +27,12 @@ def uncompiled_name(name: str) -> str:
     return ".".join(part for part in name.split(".") if part != _WRAPPED)
 
 
-def uncompiled_keys(entries: Mapping[str, T]) -> dict[str, T]:
+def uncompiled_keys[T](entries: Mapping[str, T]) -> dict[str, T]:
     """Return a copy of a mapping with `uncompiled_name` applied to its keys."""
     return {uncompiled_name(name): value for name, value in entries.items()}
 
 
-def renamed_like(saved: Mapping[Any, T], names: Iterable[Any]) -> dict[Any, T]:
+def renamed_like[T](saved: Mapping[Any, T], names: Iterable[Any]) -> dict[Any, T]:
     """Give saved entries the names that they have in this run; unknown ones keep theirs.
 
     >>> renamed_like({"_orig_mod.a.weight": 1, "b": 2}, ["a._orig_mod.weight"])

@@ -15,13 +15,11 @@ import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from types import CodeType
-from typing import Any, TypeVar
+from typing import Any
 
 from hpc_dl.core import patches
 from hpc_dl.core.import_hooks import when_imported
 from hpc_dl.errors import UnsupportedError
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 _PACKAGE = os.path.dirname(os.path.dirname(__file__)) + os.sep
 _JOBS = f"{_PACKAGE}jobs{os.sep}"
@@ -40,7 +38,7 @@ _inlined: set[CodeType] = set()
 _transparent: set[CodeType] = set()
 
 
-def inlined(function: F) -> F:
+def inlined[F: Callable[..., Any]](function: F) -> F:
     """Let Dynamo trace a function, and all that it calls, into the graph of a compiled caller.
 
     The function must only compute with tensors and read attributes. If the trace fails, the call is
@@ -50,7 +48,7 @@ def inlined(function: F) -> F:
     return function
 
 
-def calls_user_code(function: F) -> F:
+def calls_user_code[F: Callable[..., Any]](function: F) -> F:
     """Let Dynamo compile the user's code that a function calls, such as an optimizer's ``step``.
 
     The function itself runs eagerly, and the mark covers its nested functions. If the user's code

@@ -10,15 +10,13 @@ import logging
 import sys
 from collections.abc import Callable, Mapping
 from functools import cached_property
-from typing import Any, Generic, TypeVar, get_type_hints
+from typing import Any, get_type_hints
 
 from hpc_dl.core.spec import Spec, parse
 from hpc_dl.errors import OptionError
 
-T = TypeVar("T")
 
-
-class Registry(Generic[T]):
+class Registry[T]:
     """Maps names to the built-in and plugin classes of one kind.
 
     Args:

@@ -14,10 +14,8 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import TypeVar
 
 log = logging.getLogger("hpc_dl")
-T = TypeVar("T")
 
 #: The longest wait for one fault. It outlasts a quota that is full for a minute, and is far below
 #: the ten minutes after which NCCL's watchdog ends the ranks that wait for this one.
@@ -52,7 +50,7 @@ def is_transient(error: BaseException | None) -> bool:
     return isinstance(error, OSError) and error.errno in _TRANSIENT
 
 
-def retry(operation: Callable[[], T], path: str | os.PathLike[str]) -> T:
+def retry[T](operation: Callable[[], T], path: str | os.PathLike[str]) -> T:
     """Return the result of a file operation, repeating it while the file system has a brief fault.
 
     Args:

@@ -28,7 +28,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from numbers import Real
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from hpc_dl.errors import OptionError
 
@@ -89,7 +89,6 @@ class EventLog:
             self.add(f"step {self._steps}", begin, end, TRAINING)
 
 
-T = TypeVar("T")
 #: The phases of a step, in the order used by tables and files.
 PARTS = ("data", "compute", "reduction", "waiting", "checkpoint")
 #: Maximum numbers of prefetched batches and of agreements per step that are tracked.
@@ -320,7 +319,7 @@ def on_training_thread() -> bool:
     return threading.get_ident() == _training_thread
 
 
-def timed(loader: Iterable[T]) -> Iterator[T]:
+def timed[T](loader: Iterable[T]) -> Iterator[T]:
     """Yield the batches of a loader, and record how long training waits for each.
 
     Loaders may be nested. On a prefetching thread, it records when each batch became ready.

@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import numpy as np
 
@@ -18,7 +18,6 @@ from hpc_dl.data.images import Batch, Images, Indices
 from hpc_dl.errors import OptionError
 
 log = logging.getLogger("hpc_dl")
-T = TypeVar("T")
 
 
 def batches(
@@ -59,7 +58,7 @@ def read_batches(
     return prefetched(lambda part: source.batch(part, epoch), parts, ahead)
 
 
-def prefetched(
+def prefetched[T](
     read: Callable[[Any], T], parts: Iterable[Any], ahead: int, threads: int = 1
 ) -> Iterator[T]:
     """Yield what ``read`` returns for each part, in order, while threads read ``ahead`` more."""
@@ -91,7 +90,7 @@ def find_loader(wrapper: object, is_own: Callable[[object], bool]) -> Any:
     return wrapper
 
 
-def keep_order(loader: Iterable[T], warn: bool) -> Iterable[T]:
+def keep_order[T](loader: Iterable[T], warn: bool) -> Iterable[T]:
     """Disable out-of-order loading in a ``DataLoader`` or ``tf.data.Dataset``.
 
     A resumed run knows only how many batches were consumed, so it would repeat some and skip

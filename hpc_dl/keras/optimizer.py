@@ -27,7 +27,7 @@ import os
 import warnings
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
 import keras
@@ -99,8 +99,6 @@ from hpc_dl.world import ProcessSet, current, global_process_set
 if TYPE_CHECKING:
     from hpc_dl.keras.zero import JoinedRank, ShardedUpdates
 
-#: An optimizer of Keras 3, or of Keras 2, which has the same interface.
-OptimizerT = TypeVar("OptimizerT", bound=keras.optimizers.Optimizer)
 
 #: Takes an optimizer, its update, and the gradients and variables for that update.
 RunUpdate = Callable[[Any, ApplyStep, Sequence[Any], Sequence[Any]], object]
@@ -114,7 +112,7 @@ _wrapped_rates: WeakKeyDictionary[Any, float | None] = WeakKeyDictionary()
 _adopted: WeakKeyDictionary[Any, list[Any]] = WeakKeyDictionary()
 
 
-def DistributedOptimizer(  # noqa: N802  (Horovod's name)
+def DistributedOptimizer[OptimizerT: keras.optimizers.Optimizer](  # noqa: N802  (Horovod's name)
     optimizer: OptimizerT,
     name: str | None = None,
     device_dense: str = "",
@@ -257,7 +255,7 @@ def DistributedOptimizer(  # noqa: N802  (Horovod's name)
     return optimizer
 
 
-def PartialDistributedOptimizer(  # noqa: N802  (Horovod's name)
+def PartialDistributedOptimizer[OptimizerT: keras.optimizers.Optimizer](  # noqa: N802  (Horovod's name)
     optimizer: OptimizerT,
     *args: Any,
     local_layers: keras.Layer | Collection[keras.Layer] | None = None,

@@ -8,7 +8,7 @@ import tempfile
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import BinaryIO, TypeVar
+from typing import BinaryIO
 
 import cloudpickle
 
@@ -19,10 +19,8 @@ from hpc_dl.launch.driver.hosts import parse_hosts
 from hpc_dl.launch.driver.request import Request, launch
 from hpc_dl.observe import sources
 
-T = TypeVar("T")
 
-
-def run(
+def run[T](
     func: Callable[..., T],
     args: Sequence[object] = (),
     kwargs: Mapping[str, object] | None = None,

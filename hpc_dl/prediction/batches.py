@@ -71,7 +71,7 @@ def divide(missing: Sequence[range], rank: int, size: int) -> list[range]:
 
 def indexed_steps(
     source: Indexed, seed: int, missing: Sequence[range], share: tuple[int, int], common: int | None
-) -> Generator[Step, None, None]:
+) -> Generator[Step]:
     """Yield a rank's steps. All ranks have equally many, because the model may communicate.
 
     Args:
@@ -115,7 +115,7 @@ class _Concatenation(Sequence[int]):
 
 def stream_steps(
     source: Stream, seed: int, share: tuple[int, int], digest: "xxhash.xxh3_64"
-) -> Generator[Step, None, None]:
+) -> Generator[Step]:
     """Yield every n-th batch of a stream, and add all of its batches to ``digest``."""
     rank, size = share
     own = None

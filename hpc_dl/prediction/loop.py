@@ -233,7 +233,7 @@ class _Run:
         done = self._before + self._steps * self._batches_per_step
         return min(done, self._batches or done)
 
-    def _take(self, steps: Generator[Step, None, None]) -> None:
+    def _take(self, steps: Generator[Step]) -> None:
         with closing(steps):  # This ends the loader's workers.
             for step in steps:
                 self._step(step)

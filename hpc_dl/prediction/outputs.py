@@ -3,7 +3,7 @@
 import sys
 from collections.abc import Callable, Iterable, Mapping
 from functools import cache
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -13,9 +13,9 @@ from hpc_dl.core.text import plural
 from hpc_dl.errors import DataError, UnsupportedError
 
 #: The keys that lead to an output, through the tuples and dicts around it.
-Path: TypeAlias = tuple[Any, ...]
+type Path = tuple[Any, ...]
 #: An output, which has one entry for each sample.
-Column: TypeAlias = Array | list[Any]
+type Column = Array | list[Any]
 
 
 class FromTensor(np.ndarray[Any, Any]):

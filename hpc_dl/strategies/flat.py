@@ -8,7 +8,7 @@ including those of users, always get NumPy arrays.
 import sys
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import xxhash
@@ -20,7 +20,6 @@ from hpc_dl.strategies.base import Model, Strategy
 
 #: A one-dimensional NumPy array, or such a tensor on an accelerator.
 Flat = Any
-F = TypeVar("F", bound=Callable[..., Any])
 
 
 class AcceleratorModel(ABC):
@@ -104,7 +103,7 @@ def device_of(model: Model) -> Any:
     return model.device if isinstance(model, AcceleratorModel) else None
 
 
-def takes_tensors(begin: F) -> F:
+def takes_tensors[F: Callable[..., Any]](begin: F) -> F:
     """Mark a ``Strategy.begin`` whose runner also works on tensors.
 
     The mark is on the method, so that a subclass with a runner of its own does not inherit it.

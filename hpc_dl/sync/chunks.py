@@ -7,13 +7,12 @@ backward does, and are the same on all ranks.
 import logging
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from hpc_dl.compress import Policy
 from hpc_dl.core.arrays import Parameter
 
 log = logging.getLogger("hpc_dl")
-T = TypeVar("T")
 
 #: The size in bytes at which a chunk is closed. A smaller model has nothing to overlap.
 CHUNK_BYTES = 4 << 20
@@ -21,7 +20,7 @@ CHUNK_BYTES = 4 << 20
 Chunks = Sequence[Sequence[int]]
 
 
-def filled(items: Iterable[T], nbytes: Callable[[T], int], limit: int) -> Iterator[list[T]]:
+def filled[T](items: Iterable[T], nbytes: Callable[[T], int], limit: int) -> Iterator[list[T]]:
     """Group consecutive items, closing each group as soon as its size reaches ``limit``.
 
     >>> list(filled([3, 1, 4, 1], int, 4))

@@ -17,7 +17,7 @@ import uuid
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import tensorflow as tf
@@ -34,7 +34,6 @@ from hpc_dl.tensorflow.sessions import add_collective, is_session_graph
 from hpc_dl.tensorflow.xla import check_outside_xla
 from hpc_dl.world import ProcessSet, current, global_process_set
 
-F = TypeVar("F", bound=Callable[..., Any])
 #: Takes arrays, which it must not change, and returns arrays.
 HostFunction = Callable[..., Sequence[Array]]
 _counter: Any = None
@@ -42,7 +41,7 @@ _counter: Any = None
 _making_counter = threading.Lock()
 
 
-def without_autograph(function: F) -> F:
+def without_autograph[F: Callable[..., Any]](function: F) -> F:
     """Keep AutoGraph from rewriting ``function``, whose branches do not depend on tensors."""
     converted: F = tf.autograph.experimental.do_not_convert(function)
     return converted

@@ -1,7 +1,7 @@
 """Type aliases for the signatures of the TensorFlow adapter."""
 
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, TypeAlias, Union
+from typing import TYPE_CHECKING
 
 import tensorflow as tf
 
@@ -9,12 +9,12 @@ if TYPE_CHECKING:
     import keras
 
 #: Anything that ``tf.convert_to_tensor`` accepts, such as a tensor, variable, array or number.
-TensorLike: TypeAlias = tf.types.experimental.TensorLike
+type TensorLike = tf.types.experimental.TensorLike
 #: A dense or a sparse gradient.
-TensorOrSlices: TypeAlias = tf.Tensor | tf.IndexedSlices
+type TensorOrSlices = tf.Tensor | tf.IndexedSlices
 #: A variable of TensorFlow or of Keras 3.
-Variable: TypeAlias = Union[tf.Variable, "keras.Variable"]
+type Variable = tf.Variable | "keras.Variable"
 #: Tensors and variables in a structure that ``tf.nest`` can flatten.
-Nested: TypeAlias = TensorOrSlices | Variable | Sequence["Nested"] | Mapping[str, "Nested"]
+type Nested = TensorOrSlices | Variable | Sequence["Nested"] | Mapping[str, "Nested"]
 #: A source of a gradient tape, and its gradient.
-SourceAndGradient: TypeAlias = tuple[Variable | tf.Tensor, TensorOrSlices | None]
+type SourceAndGradient = tuple[Variable | tf.Tensor, TensorOrSlices | None]

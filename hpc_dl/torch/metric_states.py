@@ -7,7 +7,7 @@ validation data does not have.
 
 from collections.abc import Callable, Sequence
 from itertools import zip_longest
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 import numpy as np
 import torch
@@ -24,9 +24,9 @@ if TYPE_CHECKING:
     from torchmetrics import Metric
 
 #: A list holds what each update has appended, which need not be a tensor.
-State: TypeAlias = Tensor | list[object]
+type State = Tensor | list[object]
 #: The ``dist_reduce_fx`` of a state.
-Reduction: TypeAlias = Callable[..., State] | None
+type Reduction = Callable[..., State] | None
 
 _OPS = (
     (data.dim_zero_sum, Op.SUM),

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cache, partial, wraps
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import torch
 
@@ -24,8 +24,6 @@ from hpc_dl.core.patching import patch
 if TYPE_CHECKING:
     from hpc_dl.sync.optimizer_compression import OptimizerCompression
 
-F = TypeVar("F", bound=Callable[..., Any])
-T = TypeVar("T")
 
 _collectives: list[Any] = []
 
@@ -34,7 +32,7 @@ run_final_callbacks.install()
 
 
 @calls_user_code
-def keep_compiling(function: Callable[..., T]) -> Callable[..., T]:
+def keep_compiling[T](function: Callable[..., T]) -> Callable[..., T]:
     """Wrap a function so that Dynamo compiles it even when it is called beneath our frames.
 
     The caller must be marked with ``calls_user_code``. Outside compiled code, this changes nothing.
@@ -59,7 +57,7 @@ def keep_compiling(function: Callable[..., T]) -> Callable[..., T]:
     return call
 
 
-def constant_when_compiled(function: F) -> F:
+def constant_when_compiled[F: Callable[..., Any]](function: F) -> F:
     """Mark a function as ``assume_constant_result`` does, but without importing Dynamo."""
     vars(function)["_dynamo_marked_constant"] = True
     return function

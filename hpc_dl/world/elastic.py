@@ -9,7 +9,7 @@ import functools
 import logging
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping
-from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, Concatenate, TypeVar
 
 import numpy as np
 
@@ -27,7 +27,6 @@ from hpc_dl.world.state import World, current
 
 log = logging.getLogger("hpc_dl")
 
-P = ParamSpec("P")
 T = TypeVar("T")
 
 #: The flags in the ``update_res`` of `State.on_hosts_updated`, as in Horovod.
@@ -207,7 +206,6 @@ class ObjectState(State):
         self.save()
 
 
-S = TypeVar("S", bound=State)
 _functions: list[str] = []
 """The functions decorated with ``run``."""
 #: The errors that end a new rank's warm-up call of the training function.
@@ -219,7 +217,9 @@ def has_elastic_functions() -> bool:
     return bool(_functions)
 
 
-def run(function: Callable[Concatenate[S, P], T]) -> Callable[Concatenate[S, P], T]:
+def run[S: State, **P, T](
+    function: Callable[Concatenate[S, P], T],
+) -> Callable[Concatenate[S, P], T]:
     """Decorate a training function so that it survives rank failures and changes of size.
 
     The function's first argument is a ``State``, which is synchronized before each call. After a

@@ -6,7 +6,7 @@ A model directory holds ``config.json``, ``model.safetensors`` and ``tokenizer.j
 import json
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -39,7 +39,7 @@ class SliceRequest(NamedTuple):
 
 
 #: Sends a request and returns the slice.
-Ask: TypeAlias = Callable[[SliceRequest], Array]
+type Ask = Callable[[SliceRequest], Array]
 
 
 class TensorOfRank:

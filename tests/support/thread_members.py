@@ -3,14 +3,12 @@
 import threading
 from collections.abc import Callable
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from hpc_dl.comm.elastic.communicator import ElasticCommunicator
 from hpc_dl.comm.tcp.communicator import TcpCommunicator
 from hpc_dl.comm.tcp.member import Member
 from hpc_dl.comm.tcp.roster import Roster
-
-T = TypeVar("T")
 
 
 class MemberOnNode(Member):
@@ -26,7 +24,7 @@ class MemberKilled(BaseException):
     """Simulates the death of a member. Raise it after ``member.disconnect()``."""
 
 
-def run_elastic_members(
+def run_elastic_members[T](
     workers: int, work: Callable[[ElasticCommunicator, Member], T]
 ) -> list[T | None]:
     """Run ``work`` on the ranks of an elastic job, which continues if some are lost.
@@ -44,7 +42,7 @@ def run_elastic_members(
     return run_members(workers, run)
 
 
-def run_members(
+def run_members[T](
     workers: int,
     work: Callable[[TcpCommunicator, Member], T],
     servers: int = 0,

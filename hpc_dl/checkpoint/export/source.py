@@ -11,7 +11,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple, Self, TypeVar
+from typing import Any, NamedTuple, Self
 
 import numpy as np
 import torch
@@ -27,7 +27,6 @@ from hpc_dl.errors import OptionError
 _CHUNK = 1 << 18
 #: The file and the shape of each stored tensor.
 Stored = Mapping[str, tuple[str, tuple[int, ...]]]
-T = TypeVar("T")
 
 
 def list_tensors(locate: Callable[[str, bool], str | Path | None]) -> Stored:
@@ -281,7 +280,7 @@ def box_of(x: torch.Tensor, offsets: Sequence[int], shape: Sequence[int]) -> tor
     return x[tuple(slice(first, first + n) for first, n in zip(offsets, shape, strict=True))]
 
 
-def _entry(convert: Callable[..., Mapping[str, T]], read: Any, name: str) -> T:
+def _entry[T](convert: Callable[..., Mapping[str, T]], read: Any, name: str) -> T:
     return convert(read)[name]
 
 

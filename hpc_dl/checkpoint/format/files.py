@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, suppress
 from io import FileIO
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import xxhash
 
@@ -20,7 +20,6 @@ from hpc_dl.core.files import LARGEST_MANIFEST, read_bounded, replace_file, sync
 from hpc_dl.core.retries import retry
 from hpc_dl.errors import CheckpointError
 
-T = TypeVar("T")
 Chunks = Iterable[bytes | memoryview]
 
 #: Bytes to hash and write at a time. It is large because a thread may wait for the GIL after each
@@ -57,7 +56,7 @@ class Written(NamedTuple):
     xxh3: str
 
 
-def on_disk(doing: str, path: Path, operation: Callable[[], T]) -> T:
+def on_disk[T](doing: str, path: Path, operation: Callable[[], T]) -> T:
     """Return the result of a file operation, which is repeated during a brief fault.
 
     Args:

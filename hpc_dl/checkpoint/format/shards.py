@@ -7,7 +7,7 @@ import json
 import math
 from collections.abc import Container, Mapping, Sequence
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import numpy as np
 
@@ -36,8 +36,6 @@ PART = "part/"
 #: Key of the file's header for the structure of the rank's state.
 STRUCTURE = "structure"
 
-K = TypeVar("K")
-
 
 def shard_name(rank: int, size: int) -> str:
     """Return the name of the file that a rank writes."""
@@ -54,7 +52,9 @@ def part_name(path: str, offsets: Sequence[int], piece: FilePiece) -> str:
     return f"{PART}{path}@{','.join(map(str, offsets))}:{piece.first}"
 
 
-def divide(tensors: Mapping[K, tuple[Type, tuple[int, ...]]], size: int) -> dict[K, TensorRecord]:
+def divide[K](
+    tensors: Mapping[K, tuple[Type, tuple[int, ...]]], size: int
+) -> dict[K, TensorRecord]:
     """Split replicated tensors into pieces, so that all ranks write about the same number of bytes.
 
     Args:

@@ -17,7 +17,7 @@ import sys
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from types import MappingProxyType
-from typing import Any, NamedTuple, Protocol, TypeAlias, TypeGuard
+from typing import Any, NamedTuple, Protocol, TypeGuard
 
 import numpy as np
 
@@ -34,7 +34,7 @@ from hpc_dl.core.arrays import TensorShard, torch_view
 from hpc_dl.core.arrays.convert import is_keras_variable
 from hpc_dl.errors import CheckpointError
 
-Json: TypeAlias = Any
+type Json = Any
 
 #: The key of the per-rank entries in a state, such as RNG states and residuals.
 OF_RANK = "of rank"

@@ -11,7 +11,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field
 from math import ceil
 from pathlib import Path
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 import xxhash
@@ -22,7 +22,6 @@ from hpc_dl.data.packed.tar import Sample
 from hpc_dl.data.packing.options import PackOptions
 from hpc_dl.data.sampling.order import permutation
 
-T = TypeVar("T")
 #: Size and time of the last change; a file that is missing has (0, 0).
 FileState = tuple[int, int]
 #: Threads that query the state of files, because a shared file system is slow to answer each.
@@ -127,7 +126,7 @@ def deal(samples: int, size: float, options: PackOptions) -> list[NDArray[np.int
     return np.array_split(order, shards) if samples else []
 
 
-def grouped(pieces: Iterable[T], size: Callable[[T], int], most: int) -> Iterator[list[T]]:
+def grouped[T](pieces: Iterable[T], size: Callable[[T], int], most: int) -> Iterator[list[T]]:
     """Group consecutive pieces into lists of at least ``most`` bytes, except for the last."""
     group, total = list[T](), 0
     for piece in pieces:

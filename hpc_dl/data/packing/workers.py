@@ -47,7 +47,7 @@ class Workers:
         tasks: Iterable[T],
         sizes: Sequence[int],
         large: bool,
-    ) -> Generator[tuple[int, R], None, None]:
+    ) -> Generator[tuple[int, R]]:
         """Run tasks, and yield each one's index and result in order of completion.
 
         Args:
@@ -85,7 +85,7 @@ class Workers:
         tasks: Iterator[tuple[int, T]],
         count: int,
         report: Callable[[int, int], None],
-    ) -> Generator[tuple[int, R], None, None]:
+    ) -> Generator[tuple[int, R]]:
         context = multiprocessing.get_context("spawn")  # pyarrow's threads do not survive a fork
         processes, busy = dict[Any, Any](), dict[Any, int]()
 
@@ -132,11 +132,11 @@ class Workers:
                 pipe.close()
 
 
-def _here(
+def _here[T, R](
     function: Callable[[T, Report], R],
     tasks: Iterable[tuple[int, T]],
     report: Callable[[int, int], None],
-) -> Generator[tuple[int, R], None, None]:
+) -> Generator[tuple[int, R]]:
     for number, task in tasks:
         yield number, function(task, _seldom(partial(report, number)))
 

@@ -67,7 +67,7 @@ class SamplerControl:
         """Whether the batches are formed by the costs of their samples."""
         return self.sampler._costs is not None
 
-    def count(self, batches: Iterable[T]) -> Generator[T, None, None]:
+    def count(self, batches: Iterable[T]) -> Generator[T]:
         """Run the loop of ``sampler.count``, without its message about a restored epoch."""
         return self.sampler._count(batches, explains=False)
 

@@ -5,7 +5,7 @@ shape is known on the host without waiting for the device, is static under ``jax
 through the prefetching of every data adapter together with its batch.
 """
 
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import keras
 import numpy as np
@@ -14,7 +14,7 @@ from hpc_dl.comm.protocol import Array
 from hpc_dl.keras.backend import NAME
 
 #: An array or tensor, or a list, tuple or dict of those.
-Nested: TypeAlias = Any
+type Nested = Any
 
 #: The keys of the mark, for a batch of one process and for one that has grown with the ranks.
 _DIVIDED = "hpc_dl_divided"

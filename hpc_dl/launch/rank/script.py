@@ -138,8 +138,7 @@ def call_excepthook(error: BaseException, quiet: bool) -> None:
     """
     details = type(error), error, error.__traceback__
     sys.last_type, sys.last_value, sys.last_traceback = details
-    if sys.version_info >= (3, 12):
-        sys.last_exc = error
+    sys.last_exc = error
     hook = getattr(sys, "excepthook", sys.__excepthook__)
     try:
         if not quiet:

@@ -116,7 +116,7 @@ def may_lack_worker(command: Sequence[str]) -> bool:
 
 
 def _enters_container(launcher: Sequence[str]) -> bool:
-    """Return whether the words before Python, or shell code among them, name a container runtime."""
+    """Return whether the words before Python, or shell code in them, name a container runtime."""
     words = " ".join(launcher).split()
     return any(os.path.basename(x) in _RUNTIMES or x.startswith(_CONTAINER_OPTIONS) for x in words)
 

@@ -3,13 +3,11 @@
 import math
 from bisect import bisect_left
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping, Sequence
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from hpc_dl.comm.kernels import share_bounds
 from hpc_dl.comm.sharded_buffers import Ranges
 from hpc_dl.sync.chunks import filled
-
-K = TypeVar("K", bound=Hashable)
 
 #: The valid values of ``shard``.
 SHARDED = ("optimizer", "gradients")
@@ -88,7 +86,7 @@ class WeightOffset(NamedTuple):
     """The size of a row."""
 
 
-class WeightLayout(NamedTuple, Generic[K]):
+class WeightLayout[K: Hashable](NamedTuple):
     """The layout of some parameters in a flat buffer."""
 
     places: dict[K, WeightOffset]
@@ -98,12 +96,14 @@ class WeightLayout(NamedTuple, Generic[K]):
     """The byte ranges that each rank updates, by rank."""
 
 
-def by_buffer(parameters: Iterable[K], nbytes: Callable[[K], int]) -> Iterator[list[K]]:
+def by_buffer[K: Hashable](
+    parameters: Iterable[K], nbytes: Callable[[K], int]
+) -> Iterator[list[K]]:
     """Group parameters into buffers of about ``BUFFER_BYTES``."""
     return filled(parameters, nbytes, BUFFER_BYTES)
 
 
-def lay_out(
+def lay_out[K: Hashable](
     sizes: Mapping[K, tuple[int, int]], rows: Mapping[K, Sequence[RowShard]], ranks: int
 ) -> WeightLayout[K]:
     """Assign each parameter an offset in a flat buffer.
@@ -123,7 +123,7 @@ def lay_out(
     return WeightLayout(places, end, ranges_by_rank(places, rows, ranks))
 
 
-def ranges_by_rank(
+def ranges_by_rank[K: Hashable](
     places: Mapping[K, WeightOffset], rows: Mapping[K, Sequence[RowShard]], ranks: int
 ) -> list[Ranges]:
     """Return the byte ranges that each rank updates; those that only padding separates are merged.

@@ -8,7 +8,7 @@ import math
 import time
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 
@@ -34,7 +34,7 @@ BUCKET_BYTES = 2 << 20
 IN_FLIGHT = 2
 
 
-class BucketSlice(NamedTuple, Generic[K]):
+class BucketSlice[K: Hashable](NamedTuple):
     """Consecutive rows of one gradient in a bucket."""
 
     key: K
@@ -61,7 +61,7 @@ class BucketSlice(NamedTuple, Generic[K]):
         return flat[self.offset : self.offset + self.size]
 
 
-class ScatterBucket(NamedTuple, Generic[K]):
+class ScatterBucket[K: Hashable](NamedTuple):
     """The layout of the buffer of one reduce-scatter."""
 
     slices: list[BucketSlice[K]]
@@ -158,7 +158,9 @@ class BufferRing:
                 out[:], values = values[: len(out)], values[len(out) :]
 
 
-def _share(slices: Sequence[BucketSlice[K]], number: int, count: int) -> Iterator[BucketSlice[K]]:
+def _share[K: Hashable](
+    slices: Sequence[BucketSlice[K]], number: int, count: int
+) -> Iterator[BucketSlice[K]]:
     """Yield one of ``count`` nearly equal shares of some slices, split between rows."""
     total = sum(part.size for part in slices)
     lo, hi = total * number // count, total * (number + 1) // count
@@ -170,7 +172,7 @@ def _share(slices: Sequence[BucketSlice[K]], number: int, count: int) -> Iterato
         lo, hi = lo - part.size, hi - part.size
 
 
-def _overlaps(
+def _overlaps[K: Hashable](
     slices: Sequence[BucketSlice[K]], shards: Mapping[K, RowShard | None]
 ) -> Iterator[BucketSlice[K]]:
     """Yield the rows of some slices that belong to one rank's shards."""

@@ -53,7 +53,7 @@ _ONLY_LOOKS = (
 )
 
 #: Returns the batches of a new pass, given whether ``epochs()`` or ``endless()`` may train on it.
-Read = Callable[[bool], Generator[Any, None, None]]
+Read = Callable[[bool], Generator[Any]]
 
 
 class Role(Enum):
@@ -80,7 +80,7 @@ class Loop(NamedTuple):
 class Pass:
     """One iteration over a loader."""
 
-    batches: Generator[Any, None, None]
+    batches: Generator[Any]
     epoch: int
     undo: Callable[[], None]
     """Returns to the position from before the pass."""

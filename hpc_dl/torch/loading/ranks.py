@@ -1,13 +1,11 @@
 """The ranks over which a loader shards."""
 
 from collections.abc import Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 from hpc_dl import world
 from hpc_dl.core.omissions import warn_of_omission
 from hpc_dl.errors import OptionError
-
-T = TypeVar("T")
 
 
 def with_ranks(options: Mapping[str, Any]) -> dict[str, Any]:
@@ -24,7 +22,7 @@ def is_shared(size: int) -> bool:
     return size > 1 and world.is_initialized() and world.size() == size
 
 
-def gather(own: T, size: int) -> list[T]:
+def gather[T](own: T, size: int) -> list[T]:
     """Return the values of all ranks if the loader `is_shared`, and otherwise only this one."""
     return world.allgather_object(own, name="hvd.DataLoader") if is_shared(size) else [own]
 

@@ -19,7 +19,7 @@ class BatchSource(Protocol):
     def is_random(self) -> bool:
         """Whether torch's loader may begin each iteration with another batch."""
 
-    def read(self, loader: data.DataLoader[Any], trains: bool) -> Generator[Any, None, None]:
+    def read(self, loader: data.DataLoader[Any], trains: bool) -> Generator[Any]:
         """Yield and count the remaining batches of the epoch; an error becomes a ``FailedBatch``.
 
         Args:

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from hpc_dl.checkpoint.export.source import SourceWeights, list_tensors
 from hpc_dl.errors import OptionError
@@ -11,10 +11,9 @@ from hpc_dl.world import broadcast_object, current
 
 #: The options of ``from_pretrained`` that locate the files.
 HUB_OPTIONS = ("revision", "token", "cache_dir", "local_files_only", "subfolder")
-T = TypeVar("T")
 
 
-def _on_first_rank(name: str, function: Callable[[], T]) -> T:
+def _on_first_rank[T](name: str, function: Callable[[], T]) -> T:
     """Return rank 0's result on all ranks, or raise its error on all ranks."""
     result = None
     message = None

@@ -10,7 +10,7 @@ compiled code.
 import functools
 import warnings
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, TypeAlias
+from typing import Any
 
 import torch
 from torch import nn
@@ -22,7 +22,7 @@ from hpc_dl.torch.pipelining.probe import is_cache
 from hpc_dl.torch.pipelining.schedules import ScheduleSpec
 
 #: The compiler of each module that is to be compiled, by the module's name.
-Compilers: TypeAlias = Mapping[str, Compiler]
+type Compilers = Mapping[str, Compiler]
 #: The graphs that blocks with parameters of the same shapes may have: one per class, for training
 #: and evaluation, and for static and dynamic shapes. Torch's own limit is 8.
 MOST_GRAPHS = 64

@@ -14,7 +14,7 @@ import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import partial
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import torch
 from torch._subclasses.fake_tensor import FakeTensor
@@ -37,7 +37,7 @@ from hpc_dl.torch.pipelining.tracing import (
 )
 
 #: Replaces a layer's ``forward``; it receives the layer's name, the method and its arguments.
-Handler: TypeAlias = Callable[[str, Callable[..., Any], Any, Any], Any]
+type Handler = Callable[[str, Callable[..., Any], Any, Any], Any]
 
 
 _fake_log = logging.getLogger("torch._subclasses.fake_tensor")

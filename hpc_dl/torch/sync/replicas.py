@@ -15,7 +15,7 @@ import json
 import weakref
 from collections.abc import Iterable, Iterator, Mapping
 from functools import cache
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
@@ -37,7 +37,6 @@ from hpc_dl.world.calls import broadcast_bytes, row_of
 if TYPE_CHECKING:
     from hpc_dl.torch.sync.statistics import SharedStatistics
 
-T = TypeVar("T")
 #: A tensor's offset and shape in its storage.
 _Place = tuple[int, tuple[int, ...]]
 
@@ -247,7 +246,7 @@ def _trained_without_wrapper(owned: Mapping[int, object]) -> dict[str, tuple[str
     return {key: trained[key] for key in sorted(trained)}
 
 
-def _on_all_ranks(comm: Communicator, own: dict[str, T]) -> dict[str, T]:
+def _on_all_ranks[T](comm: Communicator, own: dict[str, T]) -> dict[str, T]:
     """Return the entries whose keys every rank has. Collective."""
     keys = json.loads(broadcast_bytes(comm, json.dumps(list(own)).encode(), 0).tobytes())
     if not keys:

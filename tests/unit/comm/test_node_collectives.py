@@ -6,7 +6,6 @@ import threading
 from collections import defaultdict
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import TypeVar
 
 import numpy as np
 import pytest
@@ -16,8 +15,6 @@ from hpc_dl.comm.shm.collectives import NodeCollectives
 from hpc_dl.comm.shm.mapped_files import FILE_BYTES, BufferFile
 from hpc_dl.comm.shm.memory import StoreGroup
 from hpc_dl.errors import HpcDlError
-
-T = TypeVar("T")
 
 
 class Store:
@@ -44,7 +41,7 @@ class Store:
             return self._sums[key]
 
 
-def run(size: int, function: Callable[[NodeCollectives], T], timeout: float = 60) -> list[T]:
+def run[T](size: int, function: Callable[[NodeCollectives], T], timeout: float = 60) -> list[T]:
     store = Store()
 
     def rank_main(rank: int) -> T:

@@ -198,7 +198,7 @@ class HidesNan(Float16):
 
     def rounds(
         self, x: Floats, out: Floats, residual: Floats | None, state: State, unit: Unit, step: Step
-    ) -> Generator[Round, None, None]:
+    ) -> Generator[Round]:
         yield from super().rounds(np.nan_to_num(x), out, residual, state, unit, step)
 
 

@@ -348,7 +348,7 @@ class TurnedRounds(Float16):
 
     def rounds(
         self, x: Floats, out: Floats, left: Floats | None, state: State, unit: Unit, step: Step
-    ) -> Generator[Round, None, None]:
+    ) -> Generator[Round]:
         yield from super().rounds(-x, out, left, state, unit, step)
 
 

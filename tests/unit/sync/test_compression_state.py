@@ -206,7 +206,7 @@ class Counting(Float16):
 
     def rounds(
         self, x: Floats, out: Floats, left: Floats | None, state: State, unit: Unit, step: Step
-    ) -> Generator[Round, None, None]:
+    ) -> Generator[Round]:
         for counter in state.values():
             counter += 1
         yield from super().rounds(x, out, left, state, unit, step)

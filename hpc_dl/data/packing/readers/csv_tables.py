@@ -226,7 +226,7 @@ class QuotingError(DataError):
 
 def read_records(
     layout: CsvLayout, start: RecordBoundary, options: PackOptions
-) -> Generator[CsvRecord, None, None]:
+) -> Generator[CsvRecord]:
     """Yield the records from ``start`` to the end of the file, without blank ones.
 
     Raises:
