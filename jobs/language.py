@@ -49,7 +49,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("hpc_dl")
 #: A Transformers model, GPT-2 weights for the bundled GPT, or None for a new bundled GPT.
-type Source = "CausalLM | Pretrained | None"
+type Source = CausalLM | Pretrained | None
 #: Adam's beta1 and beta2.
 MEAN, SQUARES = 0.9, 0.95
 #: The peak learning rates for training from scratch and for fine-tuning.
