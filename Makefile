@@ -58,7 +58,7 @@ help:
 	@echo 'make bench NAME=...  run a benchmark; without NAME, list them'
 	@echo 'make fuzz            fuzz each parser for ten CPU minutes, or only NAME=...'
 	@echo 'make venv            install all Python packages into .venv'
-	@echo 'make horovod         also build Horovod'
+	@echo 'make horovod         also build Horovod, for CPUs'
 	@echo 'make mock-gpus       install the CUDA build of torch, and build the mock GPUs'
 	@echo 'make mock-tensorflow also install the GPU build of TensorFlow for them'
 	@echo 'make components      install all of these, Slurm, and what else CI needs'
@@ -98,8 +98,9 @@ help:
 
 venv: .venv/stamp-all
 
+# The tests use this one on CPUs, also where torch is a CUDA build; see gpu-horovod for GPUs.
 horovod: .venv/stamp-all
-	$(HPC_DL) horovod build
+	$(HPC_DL) horovod build --gpu none
 
 .venv-cuda/stamp: $(RECIPE)
 	"$(PYTHON3)" -m venv .venv-cuda
