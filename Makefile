@@ -1,7 +1,8 @@
 # `make help` lists the targets.
 #
 # Variables:
-#   PYTHON3      the Python that creates .venv; the tests are made for that of .python-version
+#   PYTHON3      the Python that creates .venv; by default that of .python-version, for which the
+#                tests are made, or else python3. The demo also runs on a later one
 #   PIP_ARGS     more arguments for every `pip install`. Where the package index's torch is a
 #                CUDA build and this machine has no GPU, name PyTorch's CPU index here:
 #                    make demo PIP_ARGS='--extra-index-url <index of CPU wheels>'
@@ -14,7 +15,8 @@
 # All paths are relative and programs run as `python -m`, so that the path of this directory may
 # contain spaces, which break the scripts in .venv/bin.
 
-PYTHON3 ?= python3
+TESTED_PYTHON := python$(shell cat .python-version)
+PYTHON3 ?= $(shell $(TESTED_PYTHON) -V >/dev/null 2>&1 && echo $(TESTED_PYTHON) || echo python3)
 PIP_ARGS ?=
 PYTEST_ARGS ?=
 GPU_PYTHON ?=
@@ -70,10 +72,16 @@ help:
 
 # --- the environment ---------------------------------------------------------------------------
 
+GET_PYTHON := Install $(TESTED_PYTHON) (apt, dnf, uv or a module of your site); if it is not on \
+    PATH, pass PYTHON3=/path/to/$(TESTED_PYTHON).
+# Without this check, pip would only report that it cannot resolve the requirements.
+CHECK_FOR_TENSORFLOW = case "$$($(PYTHON) -V)" in 'Python 3.'1[5-9]*) \
+    echo 'This target needs TensorFlow, which has no build for the Python of .venv.' \
+         '$(GET_PYTHON) Then run `make distclean`, and try again.' >&2; exit 1;; esac
+
 .venv/stamp-python:
 	@"$(PYTHON3)" -c 'import sys; sys.exit(sys.version_info < (3, 13))' || { \
-	    echo 'Python 3.13 or newer is needed: make PYTHON3=/path/to/python3.14 ...' \
-	         '(apt: python3.14, dnf: python3.14, or a module of your site)' >&2; exit 1; }
+	    echo 'Python 3.13 or newer is needed. $(GET_PYTHON)' >&2; exit 1; }
 	@"$(PYTHON3)" -m venv .venv || { \
 	    echo 'This Python cannot create virtual environments: apt: python3-venv, dnf: python3-pip;' \
 	         'or name another with PYTHON3=' >&2; exit 1; }
@@ -85,11 +93,13 @@ help:
 	@touch $@
 
 .venv/stamp-test: .venv/stamp-python $(RECIPE)
+	@$(CHECK_FOR_TENSORFLOW)
 	$(PIP) -e '.[torch,tensorflow-cpu,mpi,jobs,kernels]' hypothesis pytest pytest-timeout safetensors
 	@$(COMPILE)
 	@touch $@ .venv/stamp-demo
 
 .venv/stamp-all: .venv/stamp-python $(RECIPE)
+	@$(CHECK_FOR_TENSORFLOW)
 	$(PIP) -e '.[all]'
 	@# Keras 2 requires the distribution `tensorflow`, which would overwrite `tensorflow-cpu`.
 	$(PIP) --no-deps tf_keras

@@ -9,21 +9,15 @@ from hpc_dl.errors import MissingComponentError, UnsupportedError
 
 #: For each module, its name in messages and its oldest supported release.
 SUPPORTED = {
-    "torch": ("PyTorch", (2, 5)),
-    "tensorflow": ("TensorFlow", (2, 15)),
-    "keras": ("Keras", (3, 3)),
-    "tf_keras": ("tf_keras", (2, 15)),
+    "torch": ("PyTorch", (2, 6)),
+    "tensorflow": ("TensorFlow", (2, 20)),
+    "keras": ("Keras", (3, 10)),
+    "tf_keras": ("tf_keras", (2, 20)),
     "jax": ("JAX", (0, 9)),  # for several ranks
     "horovod": ("Horovod", (0, 26)),
 }
 #: Each major version of these has had another API, so a later one is refused too.
 _ONE_MAJOR_VERSION = ("tensorflow", "keras", "tf_keras")
-#: Without --no-deps, pip would replace the TensorFlow of a site's module.
-_BUILT_IN_KERAS = (
-    "To keep TensorFlow 2.15 and a script written for Keras 2, run `pip install --no-deps "
-    "keras==3.3.2 tf_keras==2.15.1 namex optree`, set TF_USE_LEGACY_KERAS=1, and use "
-    "`import tf_keras as keras`"
-)
 
 
 def release_of(version: str) -> tuple[int, int] | None:
@@ -65,9 +59,7 @@ def check_versions(*modules: str) -> None:
         wanted = f">={major}.{minor}"
         if is_capped:
             wanted += f",<{major + 1}"
-        if module == "keras" and release == (2, 15):
-            remedy = _BUILT_IN_KERAS
-        elif module == "horovod":
+        if module == "horovod":
             remedy = "Load another module of your site, or run `hpc-dl horovod build`"
         else:
             remedy = f"Load another module of your site, or run `pip install '{module}{wanted}'`"

@@ -43,8 +43,7 @@ def keras_of(thing: object) -> Any:
     version = keras_version(thing)
     if version is None:
         return None
-    # TensorFlow 2.15's own `keras` would pass for Keras 3 in a script without the Keras adapter.
-    check_versions(PACKAGES[version])
+    check_versions(PACKAGES[version])  # The script may not import the Keras adapter.
     return sys.modules[PACKAGES[version]]
 
 
@@ -127,12 +126,8 @@ def variable_path(variable: Any) -> str:
 
 def rename_variable(variable: Any, name: str, path: str) -> None:
     """Set the name and the path of a Keras 3 variable."""
-    if hasattr(variable, "_path"):
-        variable._name = name
-        variable._path = path
-    else:  # In Keras 3.3, they are not yet read-only properties.
-        variable.name = name
-        variable.path = path
+    variable._name = name
+    variable._path = path
 
 
 # --- optimizers -------------------------------------------------------------------------
@@ -167,8 +162,8 @@ def optimizer_name(optimizer: Any) -> str:
 
 
 def step_counter(optimizer: Any) -> Any:
-    """Return the variable that counts an optimizer's calls, in Keras 3.3 ``iterations``."""
-    return optimizer._iterations if hasattr(optimizer, "_iterations") else optimizer.iterations
+    """Return the variable that counts the calls of a Keras 3 optimizer."""
+    return optimizer._iterations
 
 
 def is_optimizer_built(optimizer: Any) -> bool:

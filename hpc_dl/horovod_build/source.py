@@ -129,10 +129,7 @@ def unpack(archive: Path, folder: Path) -> Path:
     """Unpack the archive into ``folder`` and return the root of the source."""
     try:
         with tarfile.open(archive) as tar:
-            if hasattr(tarfile, "data_filter"):
-                tar.extractall(folder, filter="data")
-            else:  # Python 3.11.0 to 3.11.3 have no filters, but `fetch` has checked the hash.
-                tar.extractall(folder)
+            tar.extractall(folder, filter="data")
     except (OSError, tarfile.TarError) as error:
         raise BuildError(f"cannot unpack {archive} into {folder}: {error}") from error
     return folder / f"horovod-{VERSION}"

@@ -4,7 +4,6 @@ import warnings
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from hpc_dl.core.framework_versions import require_version
 from hpc_dl.core.lazy import require
 from hpc_dl.errors import OptionError
 from hpc_dl.planning.scenario import MATRICES, VOCABULARY
@@ -130,7 +129,6 @@ def describe(model: Any, lora: int | None = None) -> Transformer:
     Args:
         lora: The rank of the LoRA adapters to add to the model, in place.
     """
-    require_version("torch", (2, 6), "planning a Transformers model")
     from hpc_dl.torch.parallel.build import model_limits  # loads torch
 
     config = model.config.get_text_config()

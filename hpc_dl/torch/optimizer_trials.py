@@ -8,7 +8,7 @@ cannot work that way. They cannot prove that it can.
 import copy
 import inspect
 from collections.abc import Iterable, Iterator, Mapping, MutableMapping, Sequence
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import contextmanager, suppress
 from numbers import Real
 from types import FunctionType, ModuleType
 from typing import Any, NamedTuple
@@ -170,12 +170,7 @@ class _StopOperators(TorchDispatchMode):
 @contextmanager
 def _isolated() -> Iterator[None]:
     """Keep a trial from changing the script's random numbers, and from compiling anything."""
-    # torch 2.5 has no stances. A compiled optimizer may then be compiled for the trial too.
-    set_stance: Any = getattr(torch.compiler, "set_stance", None)
-    with (
-        torch.random.fork_rng(devices=[]),
-        set_stance("force_eager") if set_stance else nullcontext(),
-    ):
+    with torch.random.fork_rng(devices=[]), torch.compiler.set_stance("force_eager"):
         yield
 
 

@@ -12,7 +12,6 @@ import torch
 from torch import Tensor, nn
 
 import hpc_dl.torch as hvd
-from hpc_dl.errors import UnsupportedError
 
 _AUTOCAST_TYPES = {"bf16": torch.bfloat16, "fp16": torch.float16}
 #: Graphs that torch.compile may keep for one block class. ResNet-50 has blocks of 8 shapes, which
@@ -39,7 +38,7 @@ def precisions() -> tuple[str, ...]:
         "fp32": True,
         "tf32": False,
         "bf16": True,
-        "fp16": hasattr(torch.amp, "GradScaler"),  # since torch 2.3
+        "fp16": True,
     }
     if has_accelerator():
         module = getattr(torch, hvd.device().type)
@@ -166,15 +165,7 @@ def compile_blocks(blocks: Iterable[nn.Module], static_shapes: bool = True) -> N
     Args:
         blocks: The repeated layers of the model.
         static_shapes: Specialize on each input shape; False if the batch size keeps changing.
-
-    Raises:
-        UnsupportedError: torch is older than 2.2.
     """
-    if not hasattr(nn.Module, "compile"):
-        raise UnsupportedError(
-            f"--compile needs torch 2.2 or later, and this is {torch.__version__}; upgrade torch, "
-            "or remove the option"
-        )
     from torch._dynamo import config
 
     config.cache_size_limit = max(config.cache_size_limit, _GRAPHS_PER_BLOCK)

@@ -60,7 +60,6 @@ FRAMEWORKS = ("keras", "tensorflow", "torch")
 _RELEASE = re.compile(r"(\w+)>=(\d+)\.(\d+)")
 #: The errors of tests that use a name which an older, supported framework lacks.
 _NEWER_NAMES = {
-    "cannot import name 'fully_shard'": "torch>=2.6",
     "module 'torch.optim' has no attribute 'Muon'": "torch>=2.9",
 }
 

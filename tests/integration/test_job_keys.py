@@ -191,7 +191,6 @@ open(f"done{rank}", "w").write(str(attempt))
 
 
 @pytest.mark.slow
-@pytest.mark.needs("torch>=2.4")
 def test_torchrun_restarts_ranks_during_and_after_the_rendezvous(
     start: Start, tmp_path: Path, key_file: Path
 ) -> None:

@@ -8,6 +8,7 @@ from safetensors.torch import load_file
 from torch.distributed import checkpoint as dcp
 from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
 from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 
 import hpc_dl.torch as hvd
@@ -41,8 +42,6 @@ def network(layout: str, mesh, seed: int):
     torch.manual_seed(seed)
     net = torch.nn.Sequential(torch.nn.Linear(7, 12), torch.nn.Tanh(), torch.nn.Linear(12, 1))
     if layout == "fsdp":
-        from torch.distributed.fsdp import fully_shard  # not in torch 2.5
-
         fully_shard(net, mesh=mesh)
     elif layout == "tensor":
         parallelize_module(net, mesh, {"0": ColwiseParallel(), "2": RowwiseParallel()})
@@ -80,7 +79,6 @@ def test_what_fsdp2_ranks_saved_is_loaded_under_any_layout(folder, mesh):
     torch.testing.assert_close(load_file(folder / "model.safetensors"), saved, rtol=0, atol=0)
 
 
-@pytest.mark.needs("torch>=2.6")
 def test_fsdp2_ranks_resume_from_an_export(folder, mesh):
     net, optimizer = network("tensor", mesh, seed=1)
     step(net, optimizer)

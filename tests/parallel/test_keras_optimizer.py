@@ -455,7 +455,6 @@ def test_the_guard_speaks_from_inside_a_graph(rows):
         net.fit(x, y, batch_size=6, verbose=0)
 
 
-@pytest.mark.needs("keras>=3.7")  # ModelParallel had other arguments before.
 def test_a_model_that_keras_divides_is_refused():
     mesh = keras.distribution.DeviceMesh((1,), ("model",), ["cpu:0"])
     layouts = keras.distribution.LayoutMap(mesh)

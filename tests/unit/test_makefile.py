@@ -20,7 +20,7 @@ def folder(tmp_path: Path) -> Path:
     copy = tmp_path / "a copy of it"
     for name in (
         *("Makefile", "setup.cfg", "pyproject.toml", "tests/constraints.txt"),
-        "benchmarks/benchmarks.mk",
+        *(".python-version", "benchmarks/benchmarks.mk"),
     ):
         (copy / name).parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(ROOT / name, copy / name)
@@ -106,6 +106,28 @@ def test_the_core_suite_installs_less_than_the_others(folder: Path) -> None:
     assert not re.search(r"\[all]|horovod|cuda", commands(prepared(folder), "test"))
     assert "pip" not in commands(folder, "test")
     assert "[all]" in commands(folder, "venv")
+
+
+def test_a_python_without_tensorflow_runs_the_demo_and_names_the_one_for_tests(
+    folder: Path,
+) -> None:
+    (prepared(folder) / "python.sh").write_text("echo Python 3.15.1")
+    assert "jobs/digits.py" in commands(folder, "demo")
+    for target in ("test", "venv"):
+        done = make(folder, target, "PYTHON=sh python.sh")
+        assert done.returncode != 0
+        assert "Install python3.14" in done.stderr
+    assert log(folder) == ["pip", "hpc-dl"]
+
+
+@pytest.mark.parametrize(("code", "expected"), [(0, "python3.14"), (127, "python3")])
+def test_the_tested_python_is_preferred_if_it_runs(folder: Path, code: int, expected: str) -> None:
+    (folder / "python3.14").write_text(f"#!/bin/sh\nexit {code}\n")
+    (folder / "python3.14").chmod(0o755)
+    environ = {"PATH": f"{folder}:{os.environ['PATH']}"}
+    command = ["make", "--dry-run", "demo"]
+    planned = subprocess.check_output(command, cwd=folder, env=environ, text=True, timeout=60)
+    assert f'"{expected}" -m venv' in planned
 
 
 @pytest.mark.parametrize("target", ["test-system", "test-all"])

@@ -42,5 +42,5 @@ def test_doctor_finds_nothing_broken(site):
 
 def test_the_core_suite(site):
     run_pytest(site, "--suite=core", "--jobs=1")
-    if site.stack.has_horovod:  # The core suite uses neither Horovod nor Keras 2.
-        run_pytest(site, "--suite=ci", "--comm=horovod", "tests/parallel/test_keras_version_2.py")
+    if "tf_keras" in site.stack.pip:  # The core suite does not use Keras 2.
+        run_pytest(site, "tests/parallel/test_keras_version_2.py")

@@ -168,13 +168,8 @@ class NumpyGenerator(_Adapter):
         if seeds is None:  # A checkpoint of version 0.1, or a custom seed sequence.
             bits.state = state
             return
-        try:  # no attribute sets the seeds; unpickling calls this
-            bits.__setstate__((state, np.random.SeedSequence(**seeds)))
-        except (TypeError, ValueError):  # NumPy 1 keeps its seeds; avoid repeated children.
-            bits.state = state
-            bits.seed_seq.spawn(
-                max(0, seeds["n_children_spawned"] - bits.seed_seq.n_children_spawned)
-            )
+        # No attribute sets the seeds; unpickling calls this.
+        bits.__setstate__((state, np.random.SeedSequence(**seeds)))
 
     def seeded(self, seed: int) -> Any:
         return self._with_seeds(type(self.generator.bit_generator)(seed))

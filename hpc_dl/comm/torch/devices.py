@@ -78,8 +78,7 @@ def make_backend(
             non-blocking communicator.
     """
     if (kind := getattr(dist, f"ProcessGroup{name.upper()}", None)) is not None:
-        generic = getattr(torch._C._distributed_c10d.Backend, "Options", None)  # not in torch 2.5
-        if kind.Options is generic:  # XCCL before torch 2.9
+        if kind.Options is torch._C._distributed_c10d.Backend.Options:  # XCCL before torch 2.9
             return kind(store, rank, size)
         options = kind.Options()
         if abortable and hasattr(options, "config") and _may_be_non_blocking():
@@ -444,7 +443,7 @@ def _identity(device: torch.device) -> str:
     """Return a name that identifies a GPU across processes and nodes."""
     properties = gpu_module(device).get_device_properties(device)
     number = getattr(properties, "uuid", None)
-    if number is None:  # before torch 2.5, and on Intel's GPUs up to 2.8
+    if number is None:  # on Intel's GPUs, up to torch 2.8
         masks = [
             value
             for name, value in sorted(os.environ.items())

@@ -54,8 +54,6 @@ _ERROR_POLL_INTERVAL = 1.0
 _connections = count()
 #: Seconds within which the roster detects a rank failure that has broken a collective.
 _ROSTER_TIMEOUT = MIN_TIMEOUT + 5
-#: Before torch 2.5 only CUDA had this error.
-_OUT_OF_MEMORY: type[Exception] = getattr(torch, "OutOfMemoryError", torch.cuda.OutOfMemoryError)
 
 
 def make_world(backend: str = "auto") -> ElasticCommunicator:
@@ -120,7 +118,7 @@ class ElasticGroup(DeviceTensors, TcpCommunicator):
         The connections of a lost rank break before the roster reports the loss, so this waits for
         the roster.
         """
-        if isinstance(error, _OUT_OF_MEMORY) or not self._wait_for_loss(_ROSTER_TIMEOUT):
+        if isinstance(error, torch.OutOfMemoryError) or not self._wait_for_loss(_ROSTER_TIMEOUT):
             return error
         return PeerFailedError(f"a rank is lost ({str(error).splitlines()[0]})")
 

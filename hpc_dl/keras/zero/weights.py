@@ -6,7 +6,6 @@ from collections.abc import Callable, Collection, Sequence
 from typing import Any, NamedTuple, Protocol
 
 import keras
-from keras.src.backend import Variable  # In Keras 3.3, weights are not of the public class.
 
 from hpc_dl.core.keras_api import rename_variable
 from hpc_dl.errors import OptionError
@@ -131,7 +130,7 @@ Method = Callable[..., Any]
 _trained_by = weakref.WeakKeyDictionary[ShardedWeights, Callable[[], Any]]()
 
 
-class AwaitedVariable(Variable):
+class AwaitedVariable(keras.Variable):
     """A variable that waits for its pending all-gather before it is read or assigned."""
 
     _weights: ShardedWeights
@@ -159,7 +158,7 @@ def gather_during_forward(model: Any, variables: Sequence[Any], weights: Sharded
     """
     for variable in variables:
         is_own = isinstance(variable, AwaitedVariable) and variable._weights is weights
-        if type(variable) is not Variable and not is_own:
+        if type(variable) is not keras.Variable and not is_own:
             raise OptionError(
                 f"gather_during_forward(): {variable.name!r} is not a plain keras.Variable, or "
                 "already waits for the weights of another optimizer; remove the call"

@@ -70,28 +70,9 @@ def test_a_numpy_generator_continues_to_spawn_new_children() -> None:
         before = generator.spawn(2)
         state = saved(part_of("generator", generator).rank_state())
         expected = [child.random() for child in generator.spawn(2)]
-        make = np.random.default_rng
-        if np.__version__.startswith("1."):  # It cannot replace the seeds that the script gives.
-            own = generator.bit_generator.seed_seq
-            seeds = np.random.SeedSequence(own.entropy, spawn_key=own.spawn_key)
-            make = lambda _, seeds=seeds: np.random.default_rng(seeds)  # noqa: E731
-        again = resumed(make, [state], 0, 1)
+        again = resumed(np.random.default_rng, [state], 0, 1)
         assert [child.random() for child in again.spawn(2)] == expected
         assert before[0].random() not in expected
-
-
-@pytest.mark.parametrize("kind", [np.random.PCG64, np.random.MT19937])
-def test_numpy_1_cannot_set_seeds(kind: type[np.random.BitGenerator]) -> None:
-    class Bits(kind):  # type: ignore[valid-type, misc]
-        def __setstate__(self, state: Any) -> None:
-            self.state = state
-
-    Bits.__name__ = kind.__name__  # A state says of which class it is.
-    generator = np.random.Generator(kind(1))
-    generator.random()
-    state = saved(part_of("generator", generator).rank_state())
-    again = resumed(lambda seed: np.random.Generator(Bits(seed)), [state], 0, 1)
-    assert again.random() == generator.random()
 
 
 def test_numpy_generators_load_states_without_seeds() -> None:

@@ -106,21 +106,6 @@ def test_another_archive_is_refused(tmp_path: Path) -> None:
         fetch(tmp_path / "cache", tmp_path / "missing.tar.gz")
 
 
-def test_unpacking_works_without_filters(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Python 3.11.0 to 3.11.3 have none."""
-    monkeypatch.delattr(tarfile, "data_filter", raising=False)
-
-    def extractall(self: tarfile.TarFile, path: Path) -> None:
-        (path / "unpacked").touch()
-
-    monkeypatch.setattr(tarfile.TarFile, "extractall", extractall)
-    with tarfile.open(tmp_path / "archive.tar.gz", "w:gz"):
-        pass
-    unpack(tmp_path / "archive.tar.gz", tmp_path)
-    assert (tmp_path / "unpacked").exists()
-
-
-@pytest.mark.skipif(not hasattr(tarfile, "data_filter"), reason="needs Python 3.11.4")
 @pytest.mark.parametrize("kind", ["name", "link"])
 def test_an_archive_cannot_write_outside_its_folder(tmp_path: Path, kind: str) -> None:
     evil = tmp_path / "evil.tar.gz"

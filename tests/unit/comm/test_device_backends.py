@@ -13,7 +13,6 @@ from hpc_dl.comm.torch.devices import make_backend
 from hpc_dl.errors import LaunchError
 
 
-@pytest.mark.needs("torch>=2.6")
 def test_xccl_has_no_options_before_torch_2_9(monkeypatch):
     class ProcessGroupXCCL:
         Options = Backend.Options

@@ -17,12 +17,12 @@ from hpc_dl.errors import MissingComponentError
 @pytest.mark.parametrize(
     ("adapter", "module", "version", "advice"),
     [
-        ("torch", "torch", "2.4.1", "PyTorch >=2.5"),
-        ("tensorflow", "tensorflow", "1.15.5", "TensorFlow >=2.15,<3"),
-        ("tensorflow.keras", "tensorflow", "2.14.1", "TensorFlow >=2.15,<3"),
-        ("keras", "keras", "2.15.0", "--no-deps keras==3.3.2 tf_keras==2.15.1"),
-        ("keras", "keras", "3.2.1", "Keras >=3.3,<4"),
-        ("keras", "keras", "4.0.0", "Keras >=3.3,<4"),
+        ("torch", "torch", "2.5.1", "PyTorch >=2.6"),
+        ("tensorflow", "tensorflow", "1.15.5", "TensorFlow >=2.20,<3"),
+        ("tensorflow.keras", "tensorflow", "2.19.1", "TensorFlow >=2.20,<3"),
+        ("keras", "keras", "2.15.0", "Keras >=3.10,<4"),
+        ("keras", "keras", "3.9.2", "Keras >=3.10,<4"),
+        ("keras", "keras", "4.0.0", "Keras >=3.10,<4"),
     ],
 )
 def test_an_adapter_names_the_versions_that_work(adapter, module, version, advice, tmp_path):
@@ -41,14 +41,14 @@ def test_an_adapter_names_the_versions_that_work(adapter, module, version, advic
 
 @pytest.mark.parametrize(
     ("version", "works"),
-    [("2.14.0", False), ("2.9.0", False), ("2.15.0a0+site", True), ("2.100.0.dev2026", True)],
+    [("2.19.0", False), ("2.9.0", False), ("2.20.0a0+site", True), ("2.100.0.dev2026", True)],
 )
 def test_versions_are_compared_as_numbers(version, works, monkeypatch):
     monkeypatch.setitem(sys.modules, "tf_keras", SimpleNamespace(__version__=version))
     if works:
         check_versions("tf_keras")
     else:
-        with pytest.raises(MissingComponentError, match=r"pip install 'tf_keras>=2\.15,<3'"):
+        with pytest.raises(MissingComponentError, match=r"pip install 'tf_keras>=2\.20,<3'"):
             check_versions("tf_keras")
 
 
@@ -85,8 +85,8 @@ def test_a_missing_keras_2_is_named(monkeypatch):
         default_keras()
 
 
-def test_a_model_of_the_built_in_keras_2_does_not_pass_for_keras_3(monkeypatch):
+def test_an_old_keras_is_refused_without_the_keras_adapter(monkeypatch):
     monkeypatch.setitem(sys.modules, "keras", SimpleNamespace(__version__="2.15.0"))
     model = type("Model", (), {"__module__": "keras.src.engine.training"})()
-    with pytest.raises(MissingComponentError, match="TF_USE_LEGACY_KERAS=1"):
+    with pytest.raises(MissingComponentError, match=r"Keras 2\.15\.0 is not supported"):
         is_layer(model)

@@ -2,7 +2,6 @@
 
 import gc
 import os
-import sys
 import threading
 import time
 import weakref
@@ -10,7 +9,6 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from hpc_dl.health.instrumentation import frame_chain
 from hpc_dl.health.probe import Probe
 
 pytestmark = pytest.mark.system
@@ -78,18 +76,3 @@ def test_a_call_that_returns_while_the_probe_waits_frees_its_locals(
         has_returned.set()
         sample.result(60)
     assert is_freed
-
-
-def test_no_garbage_is_collected_while_a_stack_is_walked():
-    """A finalizer could let the thread leave the frame that ``f_back`` is reading."""
-    collections = []
-
-    class Frame:
-        @property
-        def f_back(self):
-            collections.append(gc.isenabled())
-
-    frame_chain(Frame())
-    # From 3.12 on, Python collects only between bytecodes, so the collector can stay on.
-    assert collections == [sys.version_info >= (3, 12)]
-    assert gc.isenabled()
