@@ -14,6 +14,7 @@ import click
 from hpc_dl.cli.run_status import MIN_INTERVAL, find_run, is_launched, job_statuses, poll_intervals
 from hpc_dl.errors import LaunchError, OptionError
 from hpc_dl.launch.slurm import record
+from hpc_dl.launch.slurm.log_copy import COPIES
 from hpc_dl.launch.slurm.record import LOG, is_task
 
 #: Bytes to read at once from the end of a log.
@@ -81,6 +82,8 @@ def command(run: str | None, follow: bool, lines: int, task: int | None, raw: bo
         )
     if (errors := folder / record.ERROR_LOG).is_symlink():
         click.echo(f"the job writes its stderr to {errors.readlink()}", err=True)
+    if (copy := folder / COPIES[LOG]).exists():
+        click.echo(f"a requeue erases this log; the output of all starts is in {copy}", err=True)
     _wait_until_printed(folder, path, follow)
     with path.open("rb") as log:
         _show_last(log, lines, raw)
