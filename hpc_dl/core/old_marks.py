@@ -9,6 +9,7 @@ import json
 import os
 from contextlib import suppress
 from pathlib import Path
+from typing import List
 
 from hpc_dl.core.json_lines import parse_object, read_log
 from hpc_dl.core.run_files import OUTCOME
@@ -76,9 +77,9 @@ def _remove(*paths: Path) -> None:
             path.unlink()
 
 
-def read_marks(folder: Path) -> list[Event]:
+def read_marks(folder: Path) -> List[Event]:
     """Return the events that the marks in a record's directory stand for."""
-    names: list[str] = []
+    names: List[str] = []
     with suppress(OSError):
         names = os.listdir(folder)
     events = [Event(BEGAN, WORKER, "srun")] if "srun" in names else []

@@ -3,8 +3,7 @@
 The supervisor imports this module under Python 3.6.
 """
 
-from collections.abc import Sequence
-from typing import NamedTuple
+from typing import List, NamedTuple, Optional, Sequence
 
 #: Who reports an event. A `RANK` has attached itself, and `SCRIPT` is the job script.
 SUPERVISOR = "supervisor"
@@ -69,18 +68,18 @@ class Event(NamedTuple):
     by: str = ""
     why: str = ""
     text: str = ""
-    rank: int | None = None
+    rank: Optional[int] = None
     size: int = 0
     node: str = ""
     code: int = 0
     error: str = ""
     shutdown: int = 0
-    since: float | None = None
+    since: Optional[float] = None
     faulty: Sequence[str] = ()
     time: float = 0.0
 
 
-def select(events: Sequence[Event], kind: str, *by: str) -> list[Event]:
+def select(events: Sequence[Event], kind: str, *by: str) -> List[Event]:
     """Return the events of a kind, from some reporters or from any."""
     return [event for event in events if event.kind == kind and (event.by in by or not by)]
 
@@ -96,7 +95,7 @@ def last_training(events: Sequence[Event]) -> Sequence[Event]:
     return after_last(events, BEGAN, RANK)
 
 
-def final_saves(events: Sequence[Event]) -> list[Event]:
+def final_saves(events: Sequence[Event]) -> List[Event]:
     """Return the saves in order to stop that no later training has continued."""
     return select(after_last(events, CONTINUED), SAVED)
 

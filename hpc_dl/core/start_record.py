@@ -15,6 +15,7 @@ import re
 import time
 from contextlib import suppress
 from pathlib import Path
+from typing import List, Optional, Tuple
 
 from hpc_dl.core.json_lines import append_line, parse_fields, read_log
 from hpc_dl.core.old_marks import write_marks
@@ -55,7 +56,7 @@ def add(folder: Path, event: Event) -> bool:
     return is_first
 
 
-def note(folder: Path | None, event: Event) -> bool:
+def note(folder: Optional[Path], event: Event) -> bool:
     """Like `add`, but do nothing without a record, or if it cannot be written."""
     try:
         return folder is not None and add(folder, event)
@@ -63,13 +64,13 @@ def note(folder: Path | None, event: Event) -> bool:
         return False
 
 
-def has(folder: Path | None, kind: str, by: str = "") -> bool:
+def has(folder: Optional[Path], kind: str, by: str = "") -> bool:
     """Return whether a record has an event of a kind, at the cost of one listing."""
     files = [] if folder is None else _list(folder)
     return any(found == kind and by in ("", reporter) for _, found, reporter, _ in files)
 
 
-def read(folder: Path, *kinds: str) -> list[Event]:
+def read(folder: Path, *kinds: str) -> List[Event]:
     """Return the events of some kinds, or of all but `LEFT`, in the order in which they happened.
 
     Torn and foreign lines are skipped. The file's name still tells the kind of the lost event, so a
@@ -84,7 +85,7 @@ def read(folder: Path, *kinds: str) -> list[Event]:
     return [event for _, event in sorted(found)]
 
 
-def read_left(folder: Path) -> list[Event]:
+def read_left(folder: Path) -> List[Event]:
     """Return the events of the ranks that have run the script to its end."""
     try:
         names = os.listdir(folder / LEFT)
@@ -94,9 +95,9 @@ def read_left(folder: Path) -> list[Event]:
     return [event for event in events if event.kind == LEFT]
 
 
-def _list(folder: Path) -> list[tuple[int, str, str, str]]:
+def _list(folder: Path) -> List[Tuple[int, str, str, str]]:
     """Return the section, kind, reporter and name of each file. Listing revalidates NFS's cache."""
-    names: list[str] = []
+    names: List[str] = []
     with suppress(OSError):
         names = os.listdir(folder)
     matches = filter(None, map(_FILE.fullmatch, names))

@@ -95,6 +95,7 @@ def _enter(folder: Path, command: list[str]) -> None:
     umask = os.umask(0o022)
     parts = [path for path in ROOT.iterdir() if path.is_dir() and not path.is_symlink()]
     needed = sorted({Path(x).resolve() for x in (sys.base_prefix, sys.prefix, folder, *parts)})
+    needed.append(Path(sys.base_prefix))  # It may be a symbolic link in a closed directory.
     opened = {path: os.open(path, os.O_PATH) for path in needed}
     for path, descriptor in opened.items():
         closed = [x for x in path.parents if x.exists() and not x.stat().st_mode & 0o001]

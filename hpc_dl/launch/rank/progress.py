@@ -1,8 +1,11 @@
-"""Notice a restarted script that only rewrites its outputs, so that its job can be given up.
+"""Tell from the files that a restarted script uses whether its job makes progress.
 
 A new file counts as progress, because the next start may resume from it. That is disproved only if
 a restart replaces the file without having read anything that the run has written. A script that
 skips existing outputs, appends to them, or reads through native code is thus left alone.
+
+Conversely, a start that has seemed to save nothing has made progress if the next one reads a file
+that it has written, whatever the format and wherever it lies.
 """
 
 import json
@@ -13,14 +16,47 @@ from pathlib import Path
 
 from hpc_dl.core.json_lines import append_line
 from hpc_dl.core.launcher_env import real_path
-from hpc_dl.core.run_files import HISTORY, REWROTE, SAVES
+from hpc_dl.core.run_files import HISTORY, REREAD, REWROTE, SAVES, UNSAVED
 from hpc_dl.health.instrumentation import FileEvent, watch_files
 
 #: Further files are not followed, and count as progress.
 _MAX_FILES = 1000
+#: Seconds for which a script may go on writing after its start was judged. A requeue takes longer.
+_LATE_SECONDS = 60.0
 #: Files that are always new, but hold no state of the script.
 _SYSTEM = ("/dev/", "/proc/", "/sys/")
-_OURS = ("slurm/", "health/", "goodput/", "submit.", "position.json", "starts.jsonl", SAVES)
+_OURS = (
+    *("slurm/", "health/", "goodput/", "submit.", "restarts.", "position.json", "summary.json"),
+    *("metrics.jsonl", "starts.jsonl", "step-times.jsonl", "measured_step.json", SAVES),
+)
+
+
+def watch_inputs(run: Path) -> None:
+    """If the previous start counts as unsaved, record the first of its files that is read."""
+    try:
+        judged = (run / "slurm" / UNSAVED).stat().st_mtime
+        lines = (run / "slurm" / HISTORY).read_text(errors="replace").splitlines()
+        starts = [float(line.split()[0]) for line in lines if " started on " in line]
+        began = max(start for start in starts if start <= judged + 0.5) - 0.5  # They are rounded.
+    except (OSError, ValueError):
+        return
+    # The batch script may have copied the data anew, and this start writes files too.
+    ended = min(judged + _LATE_SECONDS, time.time())
+    ignored = _ignored(run)
+    is_done = False
+
+    def observe(event: FileEvent) -> None:
+        nonlocal is_done
+        path = event.path
+        # Libraries keep their caches in hidden directories.
+        if is_done or event.action != "read" or path.startswith(ignored) or "/." in path:
+            return
+        with suppress(OSError, ValueError):
+            is_done = os.path.isfile(path) and began <= os.stat(path).st_mtime <= ended
+        if is_done:
+            _record(run, REREAD, path)
+
+    watch_files(observe)
 
 
 def watch_outputs(run: Path) -> None:
@@ -36,7 +72,7 @@ class _OutputWatcher:
     def __init__(self, run: Path, since: float) -> None:
         self._run = run
         self._since = since
-        self._ignored = (*_SYSTEM, *(f"{run}/{name}" for name in _OURS))
+        self._ignored = _ignored(run)
         self._written: set[str] = set()
         self._is_done = False
 
@@ -55,6 +91,14 @@ class _OutputWatcher:
         self._written.add(path)
         self._is_done = len(self._written) >= _MAX_FILES
         if is_of_run and (event.truncates or event.source in self._written):
-            line = json.dumps({"event": REWROTE, "text": real_path(path), "time": time.time()})
-            with suppress(OSError):
-                append_line(self._run / SAVES, line)
+            _record(self._run, REWROTE, path)
+
+
+def _ignored(run: Path) -> tuple[str, ...]:
+    return (*_SYSTEM, *(f"{run}/{name}" for name in _OURS))
+
+
+def _record(run: Path, event: str, path: str) -> None:
+    line = json.dumps({"event": event, "text": real_path(path), "time": time.time()})
+    with suppress(OSError):
+        append_line(run / SAVES, line)

@@ -172,6 +172,11 @@ def find_crash(first: Event, log: str) -> Optional[Crash]:
     return recorded
 
 
+def has_failed_task(log: str) -> bool:
+    """Return whether srun or mpirun has reported a rank that exited abnormally."""
+    return bool(_SRUN_EXIT.search(log) or _MPIRUN_EXIT.search(log))
+
+
 def explain_failure(
     error: str, log: str, oom_kill: str, node: str = "", rank: Optional[int] = None
 ) -> Optional[Failure]:

@@ -9,7 +9,16 @@ from typing import Any, Container, List, Mapping, Optional
 
 from hpc_dl.core import start_events, start_record
 from hpc_dl.core.old_marks import read_marks
-from hpc_dl.core.run_files import HANGS, OOM_KILL, OUTCOME, PREDICTED, RECORD, REWROTE, SAVES
+from hpc_dl.core.run_files import (
+    HANGS,
+    OOM_KILL,
+    OUTCOME,
+    PREDICTED,
+    RECORD,
+    REREAD,
+    REWROTE,
+    SAVES,
+)
 from hpc_dl.core.start_events import FROM_SCRATCH, MONITOR, REFUSED, WORKER, Event
 from hpc_dl.launch.restarts.files import file_size, modified, read_lines, read_text
 
@@ -105,6 +114,10 @@ class Evidence:
         if self._texts("saved") or self._texts(PREDICTED):
             return True
         return has_saved(self._run, since, set(self._texts(REWROTE)))
+
+    def has_resumed(self) -> bool:
+        """Return whether this start has read a file of the previous one, and not started over."""
+        return bool(self._texts(REREAD)) and not self._texts(FROM_SCRATCH)
 
     def _texts(self, kind: str) -> List[str]:
         entries = read_lines(self._saves, self._saves_offset)

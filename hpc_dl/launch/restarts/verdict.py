@@ -18,6 +18,7 @@ from hpc_dl.launch.restarts.diagnosis import (
     explain_failure,
     find_crash,
     hang_failure,
+    has_failed_task,
     slurm_oom_kill,
 )
 from hpc_dl.launch.restarts.ending import (
@@ -89,7 +90,7 @@ def classify(start: Start) -> Verdict:
     word, reason = _last_word(start)
     if code == 0 and word == "finished":
         if not _hides_failure(start):
-            return Verdict(_FINISHED)
+            return Verdict(_FINISHED, may_have_lost_nodes=_is_training(start.events))
         word = ""
     for refusal in select(start.events, start_events.REFUSED)[-1:]:
         word, reason = "end", refusal.text
@@ -178,10 +179,19 @@ def _hides_failure(start: Start) -> bool:
     that it could not launch.
     """
     events = start.events
+    unfinished = len(select(events, BEGAN, RANK)) - len(select(events, ENDED, RANK))
+    # In a grace time, Slurm terminates only the steps, and their wrapper goes on.
+    is_cut_short = unfinished or select(events, start_events.STOPPED) or has_failed_task(start.log)
+    if start.is_ending and is_cut_short and not ran_to_end(events):
+        return True
     if not select(events, BEGAN, RANK):
+        if ran_to_end(events):
+            return False
+        if any(crash.code for crash in select(start_events.after_last(events, BEGAN), CRASHED)):
+            return True
         lines = [line for line in start.log.splitlines() if not line.startswith("hpc-dl: ")]
         is_last_word = bool(lines) and lines[-1].startswith("srun: error:")
-        return is_last_word and bool(explain_failed_launch(start.log)) and not ran_to_end(events)
+        return is_last_word and bool(explain_failed_launch(start.log))
     if select(events, start_events.REFUSED) or current_hang(events):
         return True
     is_training = _is_training(events)
@@ -192,11 +202,13 @@ def _hides_failure(start: Start) -> bool:
         return True
     if not (is_training or crashes):
         return False
+    if is_training and start.lost_nodes:
+        return True
     failure = _find_failure(start, _find_crash(start))
-    if is_training and len(select(events, BEGAN, RANK)) == 1:
-        # Without a sign of its death, the rank may have left through os._exit(0). After several
-        # trainings, the sign may be that of one that the wrapper has repeated.
-        return failure is not None or FATAL_ERROR in start.log
+    if is_training and unfinished == 1:
+        # Without a sign of its death, the rank may have left through os._exit(0). If an earlier
+        # training is unfinished too, the sign may be that of one that the wrapper has repeated.
+        return failure is not None or FATAL_ERROR in start.log or has_failed_task(start.log)
     return failure is not None and failure.cause in RECOVERABLE
 
 
@@ -292,8 +304,8 @@ def _classify_unfinished(start: Start, word: str, reason: str) -> Verdict:
         ending = stopped("stopped before it had saved")
     elif code:
         ending = Ending(FAILED, code, Crash(code).describe(), ERROR)
-    elif word == "started":  # It has left through os._exit or os.exec, or has no worker.
-        ending = _FINISHED
+    elif word == "started" and FATAL_ERROR not in start.log:
+        ending = _FINISHED  # It has left through os._exit or os.exec, or has no worker.
     else:
         message = "the launcher reports success, but rank 0 did not finish the script"
         ending = Ending(FAILED, 1, message, ERROR, is_final=True)

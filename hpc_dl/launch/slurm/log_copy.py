@@ -6,6 +6,7 @@ No option of a running job changes that. The supervisor imports this module unde
 import os
 import shutil
 from contextlib import suppress
+from typing import Dict
 
 #: The links to the job's output in the run directory, each with the name of its copy.
 COPIES = {"job.log": "all-starts.log", "job.err": "all-starts.err"}
@@ -16,7 +17,7 @@ class LogCopy:
 
     def __init__(self, run: str) -> None:
         self._run = run
-        self._offsets: dict[str, int] = {}
+        self._offsets: Dict[str, int] = {}
 
     def update(self) -> None:
         """Copy the new output. Call it regularly, because this node may die at any time."""

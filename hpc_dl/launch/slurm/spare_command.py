@@ -115,7 +115,7 @@ def _check_command(words: Sequence[str], nodes: int, environ: Mapping[str, str])
     text = " ".join(program)
     counts = _LAUNCHER_NODES.findall(text)
     for option, value in counts:
-        if int(value) > nodes:
+        if nodes < int(value) <= allocated:  # A greater number counts something else.
             raise OptionError(
                 f"the command has {option} {value}, but {only}; write "
                 f"`{option} $((SLURM_JOB_NUM_NODES - {allocated - nodes}))`"

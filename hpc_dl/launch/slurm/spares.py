@@ -5,8 +5,8 @@ The supervisor imports this module under Python 3.6. `spare_command` prepares th
 
 import os
 import re
-from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
+from typing import Collection, Dict, List, Mapping, Sequence
 
 from hpc_dl.launch.slurm.scontrol import expand_nodes, find_lost_nodes, try_call
 
@@ -20,7 +20,7 @@ _PER_NODE = ("SLURM_TASKS_PER_NODE", "SLURM_JOB_CPUS_PER_NODE")
 
 def narrow_variables(
     environ: Mapping[str, str], allocated: Sequence[str], working: Sequence[str]
-) -> dict[str, str]:
+) -> Dict[str, str]:
     """Return the values that Slurm's variables would have in a job of only the working nodes.
 
     srun takes its defaults from them, and frameworks their world size and rendezvous address.
@@ -70,7 +70,7 @@ class Spares:
         first, *others = self._allocated
         others.sort(key=lambda node: node in avoided)
         self.idle = others[-count:]
-        self.working: list[str] = []
+        self.working: List[str] = []
         self._use([first, *others[:-count]])
 
     def _use(self, nodes: Collection[str]) -> None:
@@ -79,7 +79,7 @@ class Spares:
         self._file.write_text("".join(f"{node}\n" for node in working))
         self.working = working
 
-    def variables(self) -> dict[str, str]:
+    def variables(self) -> Dict[str, str]:
         """Return the variables that confine the job script to the working nodes."""
         # The step on a dead node keeps its resources until Slurm has marked that node down.
         overlap = {"SLURM_OVERLAP": "1"}
@@ -90,7 +90,7 @@ class Spares:
         spares = _compress(self.idle) if self.idle else "none"
         return f"training on {_compress(self.working)}; spare nodes: {spares}"
 
-    def find_lost(self) -> list[str]:
+    def find_lost(self) -> List[str]:
         """Return the working nodes that have died, without a probe if Slurm already knows."""
         return self._removed(self.working) or find_lost_nodes(_compress(self.working))
 
@@ -118,7 +118,7 @@ class Spares:
             file = re.sub(r"[][\\.^$*+?(){}|]", r"\\\g<0>", str(self._file))
             try_call("pkill", "-TERM", "--session=0", "-f", f"^[^ ]*srun --nodelist={file} ")
 
-    def _removed(self, nodes: Sequence[str]) -> list[str]:
+    def _removed(self, nodes: Sequence[str]) -> List[str]:
         """Return those of some nodes that Slurm has marked down, and removed from the job."""
         listed = try_call("squeue", "--noheader", f"--jobs={self._job}", "--states=R", "-o", "%N")
         remaining = set(expand_nodes(listed.strip())) if listed and listed.strip() else None

@@ -10,7 +10,7 @@ import pytest
 from launcher_variables import LAUNCHER_VARIABLES
 
 from hpc_dl.core import run_files, start_events, start_record
-from hpc_dl.core.launcher_env import ATTACH, RUN_DIR, STARTED_BEFORE
+from hpc_dl.core.launcher_env import ATTACH, RUN_DIR, STARTED_BEFORE, SUPERVISED_JOB
 
 pytestmark = pytest.mark.system
 
@@ -61,3 +61,23 @@ def test_an_exit_code_is_recorded_unless_it_is_caught(end: str, code: int, tmp_p
     last = start_record.read(record)[-1]
     assert (done.returncode, last.code) == (code, code), done.stderr
     assert last.kind == (start_events.CRASHED if code else start_events.ENDED)
+
+
+@pytest.mark.parametrize(("preempted", "code"), [("2027-01-08T10:00:00", 75), ("None", 0)])
+def test_no_later_training_starts_in_a_grace_time(
+    preempted: str, code: int, tmp_path: Path
+) -> None:
+    """Slurm has terminated the first one, without a signal to the supervisor."""
+    record = tmp_path / run_files.RECORD
+    start_record.create(record)
+    start_record.add(record, start_events.Event(start_events.BEGAN, start_events.RANK))
+    scontrol = tmp_path / "scontrol"
+    scontrol.write_text(f"#!/bin/sh\necho JobId=7 JobState=RUNNING PreemptTime={preempted}\n")
+    scontrol.chmod(0o755)
+    environ = {name: value for name, value in os.environ.items() if name not in LAUNCHER_VARIABLES}
+    environ |= {ATTACH: str(tmp_path / run_files.OUTCOME), "HPC_DL_MONITOR": "0"}
+    environ |= {"SLURM_JOB_ID": "7", SUPERVISED_JOB: "7", "PATH": f"{tmp_path}:{environ['PATH']}"}
+    command = [sys.executable, "-c", "from hpc_dl import world; world.init_framework()"]
+    done = subprocess.run(command, cwd=tmp_path, env=environ, capture_output=True, timeout=120)
+    assert done.returncode == code, done.stderr
+    assert start_record.has(record, start_events.STOPPED) == bool(code)

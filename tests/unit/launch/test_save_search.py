@@ -5,12 +5,15 @@ import json
 import os
 import subprocess
 import sys
+import time
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 from fake_slurm import Job
 
+from hpc_dl.health.instrumentation import FileEvent
+from hpc_dl.launch.rank import progress
 from hpc_dl.launch.restarts import evidence
 
 
@@ -49,6 +52,7 @@ SCRIPTS = {
     "rewrites": ("open('out.tsv', 'w')", False),
     "renames": ("open('tmp', 'w'); os.replace('tmp', 'out.tsv')", False),
     "reads its data": ("open(os.devnull); open('data.bin'); open('out.tsv', 'w')", False),
+    "reports": ("open('run/metrics.jsonl', 'a'); open('run/metrics.jsonl'); open('a', 'w')", False),
     "loads": ("START and open('state.pkl'); open('state.pkl', 'w')", True),
     "loads its position": ("START and open('at.json'); open('a', 'w'); open('at.json', 'w')", True),
     "appends": ("print(1, file=open('out.tsv', 'a'))", True),
@@ -94,3 +98,45 @@ def test_a_restart_that_only_rewrites_its_outputs_has_made_no_progress(tmp_path:
     done = subprocess.run(command, capture_output=True, text=True, timeout=120)
     assert done.returncode == 0, done.stderr
     assert json.loads(done.stdout) == {name: result for name, (_, result) in SCRIPTS.items()}
+
+
+@pytest.mark.parametrize(
+    ("name", "age", "has_resumed"),
+    [
+        ("scratch/answers.jsonl", 500, True),
+        ("scratch/state.pkl", 295, True),  # Slurm has killed the script after the verdict.
+        ("cache.pkl", 1500, False),  # It is that of an earlier start.
+        ("copy-of-data.npy", 5, False),
+        (".cache/kernel", 500, False),
+        ("run/metrics.jsonl", 500, False),
+    ],
+)
+def test_a_start_has_made_progress_if_the_next_reads_its_file(
+    name: str, age: int, has_resumed: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run = tmp_path / "run"
+    now = time.time()
+    for path, seconds in {run / "slurm" / "unsaved": 300, tmp_path / name: age}.items():
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.touch()
+        os.utime(path, (now - seconds, now - seconds))
+    history = [f"{now - seconds:.0f} 7 0 started on n1\n" for seconds in (2000, 1000, 1)]
+    (run / "slurm" / "history").write_text("".join(history))
+    found = evidence.Evidence(str(run))
+    read = FileEvent("read", str(tmp_path / name))
+    monkeypatch.setattr(progress, "watch_files", lambda observe: observe(read))
+    progress.watch_inputs(run)
+    assert found.has_resumed() == has_resumed
+
+
+@pytest.mark.system
+def test_such_a_start_does_not_count_towards_the_limit(tmp_path: Path) -> None:
+    job = Job(tmp_path)
+    unsaved = job.run / "slurm" / "unsaved"
+    unsaved.parent.mkdir(parents=True)
+    unsaved.write_text("7 0\n" * 4)
+    assert "let it exit with code 75" in job.start("exit 143").reason
+    unsaved.write_text("7 0\n" * 4)
+    reads = """echo '{"event": "reread"}' >>"$HPC_DL_RUN_DIR/saves.jsonl"; exit 143"""
+    assert job.start(reads).reason.endswith("; requeued")
+    assert unsaved.read_text() == "7 0\n"

@@ -111,6 +111,12 @@ def test_it_runs_on_old_systems(name: str) -> None:
     imports = [node for node in ast.walk(tree) if isinstance(node, ast.Import | ast.ImportFrom)]
     names = {ast.unparse(node).split()[1].partition(".")[0] for node in imports}
     assert names <= {"hpc_dl", *sys.stdlib_module_names}
+    # Annotations are evaluated there, and `list[int]` or `int | None` raises a TypeError.
+    assert not {"__future__", "collections"} & names
+    for node in ast.walk(tree):
+        for hint in (getattr(node, "annotation", None), getattr(node, "returns", None)):
+            if hint is not None and not isinstance(hint, ast.Constant):
+                assert not re.search(r"\||\b(dict|list|\w*set|tuple|type)\[", ast.unparse(hint))
     # The installed supervisor, which the script of a dry run starts, also imports these.
     assert len(ast.parse(path.with_name("__init__.py").read_text()).body) == 1
 

@@ -38,6 +38,7 @@ def hold_back(command: str, count: int = 1, **variables: str) -> list[str]:
     "command",
     [
         "srun python train.py -n 12 -w 3 --nodes 3",
+        "srun python train_graph_network.py --num-nodes 2708",
         "timeout 9h /usr/bin/srun -l -N2 -n 8 --cpu-bind none ./run.sh -N 3",
         "srun --ntasks=2 --ntasks-per-node=1 torchrun --nnodes 2 train.py",
         "srun --label torchrun --nnodes=1:3 train.py -x",

@@ -134,10 +134,20 @@ def test_a_signal_is_refused_unless_the_shell_traps_it():
         ("a() { echo run sbatch again; a; }\nb() { sbatch x; }\ntrap a USR1", False),
         ("a() {\n  # sbatch $0\n  cp train.sbatch old\n}\ntrap a TERM", False),
         ("trap 'sbatch evaluate.sh' EXIT\ntrap '' USR1", False),
+        ("trap 'sbatch -p cpu archive.sh' EXIT TERM", False),
+        ("trap 'sbatch --wrap \"rm -r tmp\"' TERM", False),
+        ("trap 'sbatch archive.sh; sbatch job.sh' USR1", True),
+        ("trap 'sbatch $0 archive.sh' USR1", True),
+        ("trap 'sbatch $SCRIPT lr.yaml' USR1", True),
     ],
 )
-def test_a_trap_that_calls_sbatch_needs_a_fixed_run_directory(script, submits):
-    assert submits_on_signal(script) == submits
+def test_a_trap_that_resubmits_the_script_needs_a_fixed_run_directory(
+    script, submits, tmp_path, monkeypatch
+):
+    monkeypatch.chdir(tmp_path)
+    for name, text in {"job.sh": "#!/bin/sh", "archive.sh": "#!/bin/sh", "lr.yaml": "1"}.items():
+        Path(name).write_text(text)
+    assert submits_on_signal(script, "/home/me/job.sh") == submits
     job = replace(job_with(""), receives_signals=False, submits_on_signal=submits)
     check_job(job, has_run_directory=True)
     check_job(replace(job, receives_signals=True))

@@ -17,6 +17,8 @@ from hpc_dl.launch.restarts.verdict import Start, classify
 ECC = "RuntimeError: CUDA error: uncorrectable ECC error encountered"
 FATAL = "Fatal Python error: Segmentation fault"
 ABORTED = "Fatal Python error: Aborted"
+KILLED = "srun: error: n2: task 1: Killed"
+TERMINATED = "srun: error: n1: task 0: Terminated"
 NOT_LAUNCHED = "srun: error: task 0 launch failed: Unspecified error"
 
 
@@ -105,6 +107,10 @@ TABLE = [
     ("srun refused", 143, {}, "failed", "error"),
     ("srun from-scratch worker-saved", 0, WARNED, "stopped", SIGNAL),
     ("srun from-scratch worker-saved", 0, PREEMPTED, "requeue", PREEMPTION),
+    # A wrapper of the worker hides its exit code.
+    ("srun", 0, {"log": FATAL}, "failed", "error"),
+    ("srun finished left-0 bug", 0, {}, "failed", "error"),
+    ("srun bug finished left-0 left-1", 0, {}, "finished", ""),  # It has repeated that rank.
     # The job script has the last word.
     ("unfit", 69, {}, "requeue", "node failure"),
     ("end", 1, {}, "failed", "error"),
@@ -113,6 +119,17 @@ TABLE = [
     ("shell rank rank-finished shell-finished", 0, {}, "finished", ""),
     ("shell rank shell-finished", 0, {}, "finished", ""),  # os._exit(0)
     ("shell rank shell-finished", 0, {"log": FATAL}, "failed", "error"),
+    ("shell rank shell-finished", 0, {"log": KILLED}, "failed", "error"),
+    ("shell rank shell-finished", 0, LOST, "requeue", "node failure"),
+    ("shell rank shell-finished", 0, PREEMPTED, "requeue", PREEMPTION),
+    ("shell rank rank rank-finished shell-finished", 0, PREEMPTED, "requeue", PREEMPTION),
+    (
+        "shell rank stopped rank-finished rank rank-finished shell-finished",
+        *(0, PREEMPTED, "requeue", PREEMPTION),
+    ),
+    ("shell rank rank-finished shell-finished", 0, PREEMPTED, "finished", ""),
+    ("shell rank rank-finished shell-finished", 0, {"log": KILLED, **LOST}, "finished", ""),
+    ("shell rank rank-finished rank shell-finished", 0, {"log": FATAL}, "failed", "error"),
     ("shell rank oom shell-finished", 0, {}, "failed", "out of memory"),
     ("shell rank bug shell-finished", 0, {}, "failed", "error"),
     ("shell rank exit-3 shell-finished", 0, {}, "failed", "error"),
@@ -136,6 +153,9 @@ TABLE = [
     # No rank attaches.
     ("shell shell-finished", 0, {}, "finished", ""),
     ("shell shell-finished", 0, {"log": NOT_LAUNCHED}, "restart", "launch failure"),
+    ("shell shell-finished", 0, PREEMPTED, "finished", ""),
+    ("shell shell-finished", 0, {"log": TERMINATED}, "finished", ""),
+    ("shell shell-finished", 0, {"log": TERMINATED, **PREEMPTED}, "requeue", PREEMPTION),
     ("shell", 3, {}, "failed", "error"),
     ("", 0, {}, "failed", "error"),
     ("", 0, {"may_lack_worker": True}, "finished", ""),
