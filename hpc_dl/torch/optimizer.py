@@ -43,6 +43,7 @@ from hpc_dl.torch.parameters import (
     before_inner_steps,
     check_methods,
     count_microbatches,
+    keeping_state_dtypes,
     name_by_position,
     name_parameters,
     with_mixins,
@@ -338,7 +339,8 @@ class _Distributed(SharedParamGroups):
         self._synchronizer.synchronize(in_step, unscales)
         if self._states_differ:
             process_set = self._synchronizer.options.process_set
-            super().load_state_dict(broadcast_state_dict(self, 0, process_set))
+            with keeping_state_dtypes():
+                super().load_state_dict(broadcast_state_dict(self, 0, process_set))
             self._states_differ = False
 
     @contextmanager

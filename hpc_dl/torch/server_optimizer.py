@@ -12,7 +12,7 @@ from hpc_dl.errors import OptionError
 from hpc_dl.strategies import Piece
 from hpc_dl.strategies.base import OptimizerFactory, has_gradient
 from hpc_dl.strategies.server.protocol import import_object, import_path
-from hpc_dl.torch.parameters import change_rates, rates_of
+from hpc_dl.torch.parameters import change_rates, keeping_state_dtypes, rates_of
 
 #: PyTorch's optimizers that update each element independently, so that parameters may be split.
 ELEMENTWISE_OPTIMIZERS = (
@@ -183,7 +183,8 @@ class ShardOptimizer:
             }
             for number, entry in state["state"].items()
         }
-        self._clone.load_state_dict({"state": entries, "param_groups": groups})
+        with keeping_state_dtypes():
+            self._clone.load_state_dict({"state": entries, "param_groups": groups})
         if "rates" in state:  # Missing in checkpoints of the first release.
             own, self._worker_rates = state["rates"]
             change_rates(self._clone, rates_of(self._clone), own)

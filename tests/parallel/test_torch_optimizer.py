@@ -518,6 +518,17 @@ def test_broadcast_optimizer_state_to_new_optimizers(name):
     assert all(state == states[0] for state in states)
 
 
+@pytest.mark.needs("torch>=2.16")
+def test_broadcast_optimizer_state_keeps_its_dtypes():
+    p = torch.nn.Parameter(torch.ones(3, dtype=torch.bfloat16))
+    optimizer = torch.optim.SGD([p], 0.1)
+    exact = torch.tensor([1 / 3, 1 / 7, 1 / 9])
+    if hvd.rank() == 0:
+        optimizer.state[p]["master"] = exact.clone()
+    hvd.broadcast_optimizer_state(optimizer, root_rank=0)
+    torch.testing.assert_close(optimizer.state[p]["master"], exact, rtol=0, atol=0)
+
+
 def test_epochs_of_uneven_length_with_the_guard_on():
     """After a join the ranks count calls and steps alike again, over every communicator."""
     net = model(seed=3)

@@ -513,12 +513,15 @@ class OwnLoading(torch.optim.AdamW):
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", [torch.optim.AdamW, OwnLoading])
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float64])
-def test_a_loaded_state_is_cast_to_the_dtype_of_the_parameters(kind, dtype):
+@pytest.mark.parametrize("preserves", [False, True])
+@pytest.mark.needs("torch>=2.16")
+def test_a_loaded_state_gets_the_dtypes_that_torch_gives_it(kind, dtype, preserves):
     saved, net = hvd.broadcast_object(train_alone(model())), model().to(dtype)
     plain = kind(net.parameters())
     sharded = hvd.DistributedOptimizer(kind(net.parameters()), shard="optimizer")
     for optimizer in (plain, sharded):
-        optimizer.load_state_dict(copy.deepcopy(saved))
+        with torch.optim.preserve_state_dtype_on_load(preserves):
+            optimizer.load_state_dict(copy.deepcopy(saved))
     sharded.consolidate_state_dict()
     if hvd.rank() == 0:
         torch.testing.assert_close(

@@ -8,7 +8,7 @@ import sys
 import weakref
 from collections import Counter, OrderedDict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from typing import Any, Protocol, runtime_checkable
 
@@ -73,6 +73,8 @@ GLOBAL = "global state"
 #: Key for the identity of a model's frozen weights, in a state that leaves them out.
 BASE = "base model"
 Names = Sequence[Sequence[str]]
+#: Outside this context, torch 2.16 warns of a cast that `_copy_exactly` would undo.
+_keeping_dtypes = getattr(torch.optim, "preserve_state_dtype_on_load", nullcontext)
 
 
 def part_of(name: str, thing: object) -> Part | None:
@@ -403,7 +405,8 @@ class Optimizer(LibraryPart):
         state = self._read(state)
         private = _private_tensors(stored, state["state"])
         before = thing.param_groups
-        thing.load_state_dict({**_without(state, "shapes"), "state": _castable(state["state"])})
+        with _keeping_dtypes():
+            thing.load_state_dict({**_without(state, "shapes"), "state": _castable(state["state"])})
         for old, new in zip(before, thing.param_groups, strict=True):
             for key, value in old.items():
                 if isinstance(value, torch.Tensor) and key in new:
@@ -425,7 +428,8 @@ class Optimizer(LibraryPart):
             )
         if isinstance(self.thing, PerRank):
             self.thing.load_rank_states((), 0, 1)
-        self.thing.load_state_dict(restored(rebuild_wrappers(self.name, state)))
+        with _keeping_dtypes():
+            self.thing.load_state_dict(restored(rebuild_wrappers(self.name, state)))
 
     def boxes_to_load(self, state: Mapping[str, Any]) -> Iterator[WantedBox]:
         """Yield the boxes that `load` is going to read; a new optimizer has no state to go by."""

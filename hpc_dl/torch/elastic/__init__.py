@@ -10,6 +10,7 @@ import torch
 
 from hpc_dl.checkpoint.parts.base import load_train_mode, with_train_mode
 from hpc_dl.torch.functions import broadcast_parameters, broadcast_state_dict, is_sharded
+from hpc_dl.torch.parameters import keeping_state_dtypes
 from hpc_dl.world import allgather_object, broadcast_object, global_process_set, rank, size
 from hpc_dl.world.elastic import HostsUpdatedInterrupt, ObjectState, State, run
 
@@ -146,7 +147,8 @@ def _load(part: Any, state: Any, of_ranks: Sequence[Any], own: int, ranks: int) 
     if _is_divided(part):
         part.load_state_here(state)
     else:
-        part.load_state_dict(state)
+        with keeping_state_dtypes():
+            part.load_state_dict(state)
     load_train_mode(part, state)
 
 

@@ -80,6 +80,8 @@ class FullySharded:
         for state in (module._get_fsdp_state() for module in self.modules):
             # A frozen stage has no backward pass, which would have called this.
             if state._is_root and state._comm_ctx.post_forward_order:
+                # Since torch 2.16, it expects the start of that pass to have set this.
+                state._state_ctx.manual_backward_finalization_active = False
                 state._root_post_backward_final_callback()
 
     def before_backward(self, ends_stage: bool, ends_step: bool) -> None:
@@ -96,9 +98,10 @@ class FullySharded:
     def note_unfrozen(self) -> None:
         """Let FSDP choose the gradients' dtype for the modules that were frozen when it did so.
 
-        That includes adapters that were disabled in the first forward pass.
+        That includes adapters that were disabled in the first forward pass. torch 2.16 needs no
+        help, and has no such attribute.
         """
         for group in self._groups:
-            is_unset = getattr(group, "_orig_dtype", None) is None
+            is_unset = hasattr(group, "_orig_dtype") and group._orig_dtype is None
             if is_unset and any(p.sharded_param.requires_grad for p in group.fsdp_params):
                 group._init_mp_dtypes()

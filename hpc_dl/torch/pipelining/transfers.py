@@ -301,10 +301,26 @@ class DynamicStage(PipelineStage):
     def _get_init_p2p_neighbors_ops(self) -> Ops:
         # To connect the stages, torch 2.9 sends an int64 and receives a float32. NCCL's behavior is
         # undefined if the sizes differ.
-        ops = super()._get_init_p2p_neighbors_ops()
+        stage: Any = super()  # torch 2.16 neither has nor calls this method.
+        ops: Ops = stage._get_init_p2p_neighbors_ops()
         for op in ops:
             op.tensor = op.tensor.float()
         return ops
+
+    # No token is ever received, and since 2.16 torch has a buffer only during a receive.
+    # So a stage creates the tokens and their gradients itself, whatever rank its neighbors are on.
+
+    def _retrieve_recv_activations(self, fwd_chunk_id: int) -> tuple[torch.Tensor]:
+        return (torch.zeros(1, device=self.device, requires_grad=True),)
+
+    def _retrieve_recv_grads(self, bwd_chunk_id: int) -> tuple[torch.Tensor]:
+        return (torch.zeros(1, device=self.device),)
+
+    def set_local_fwd_input(self, prev_stage_outputs: Any, mb_index: int) -> None:
+        """Ignore the token of the previous stage, which is on this rank."""
+
+    def set_local_bwd_input(self, next_stage_bwd_outputs: Any, mb_index: int) -> None:
+        """Ignore the token's gradient from the next stage, which is on this rank."""
 
     def get_fwd_recv_ops(self, fwd_chunk_id: int) -> Ops:
         """Return the receives for the inputs of a micro-batch."""

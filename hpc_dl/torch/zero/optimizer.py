@@ -25,7 +25,7 @@ from hpc_dl.core.signing import dumps, loads
 from hpc_dl.errors import OptionError, UnsupportedError
 from hpc_dl.sync.zero.partition import ALIGNMENT
 from hpc_dl.sync.zero.scope import Scope
-from hpc_dl.torch.parameters import LossT, change_rates, rates_of
+from hpc_dl.torch.parameters import LossT, change_rates, keeping_state_dtypes, rates_of
 from hpc_dl.torch.patches import keep_compiling
 from hpc_dl.torch.zero.parameters import (
     ParameterShard,
@@ -368,7 +368,8 @@ class ShardedOptimizer(torch.optim.Optimizer):
     def load_state_dict(self, state_dict: State) -> None:
         """Load this rank's shard of a full optimizer state. Collective: every rank must call it.
 
-        As in torch, the state is cast to the dtype of its parameter; scalar counters are not.
+        As in torch, the state is cast to the dtype of its parameter, except within
+        ``torch.optim.preserve_state_dtype_on_load()``. Scalar counters are never cast.
 
         Args:
             state_dict: The state dict of an unsharded optimizer, or one from a checkpoint, whose
@@ -378,11 +379,12 @@ class ShardedOptimizer(torch.optim.Optimizer):
         Raises:
             OptionError: The state belongs to an optimizer with other parameter groups.
         """
-        self._load_shards(state_dict, casts=True)
+        self._load_shards(state_dict, casts=_torch_casts_state())
 
     def load_sharded_state(self, state_dict: State) -> None:
         """Load a state like ``load_state_dict``, but keep its dtypes, as a checkpoint requires."""
-        self._load_shards(state_dict, casts=False)
+        with keeping_state_dtypes():
+            self._load_shards(state_dict, casts=False)
 
     def _load_shards(self, state_dict: State, casts: bool) -> None:
         saved, own = state_dict["param_groups"], self._sharded.wholes
@@ -689,6 +691,16 @@ def _shard(value: Any, p: torch.Tensor, piece: ParameterShard) -> Any:
         offsets = (piece.rows.start, *(0 for _ in p.shape[1:]))
         return TensorShard(value, offsets, tuple(p.shape))
     return value
+
+
+def _torch_casts_state() -> bool:
+    """Return whether ``Optimizer.load_state_dict`` would now cast a state to its parameter's dtype.
+
+    torch has no public way to read that setting, and has announced another default.
+    """
+    p = torch.empty(0, dtype=torch.float32, device="cpu")
+    value = torch.optim.Optimizer._process_value_according_to_param_policy(p, p.double(), 0, [])
+    return value.dtype == p.dtype
 
 
 def _follows_dtype(value: Any, p: torch.Tensor) -> bool:
