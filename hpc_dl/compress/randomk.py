@@ -103,4 +103,4 @@ def draw(key: int, count: int, total: int) -> NDArray[np.int64]:
     random = hashed(key, np.arange(count + 1, dtype=np.uint32)).astype(np.uint64)
     widths = np.append(np.diff(bounds), total).astype(np.uint64)
     offsets = (random * widths >> np.uint64(32)).astype(np.int64)
-    return np.sort((bounds[:-1] + offsets[:-1] + offsets[-1]) % total)
+    return np.asarray(np.sort((bounds[:-1] + offsets[:-1] + offsets[-1]) % total))

@@ -124,6 +124,6 @@ def _encode(event: Event) -> str:
 
 def _decode(line: bytes) -> Event:
     event = parse_fields(Event, line)
-    if not all(map(isinstance, event, _TYPES)):
+    if not all(isinstance(value, kind) for value, kind in zip(event, _TYPES)):
         raise TypeError("a field has the wrong type")
     return event

@@ -371,9 +371,9 @@ class ReportRecorder:
         if past.stored is None:
             return
         self._earlier = past.earlier_steps
-        if dropped := len(past.stored) - past.count - len(past.same_step):
+        if dropped := len(past.stored) - past.preceding - len(past.same_step):
             log.info("dropping %d records of repeated steps", dropped)
-        self._recorder.keep(past.stored, past.count, past.same_step)
+        self._recorder.keep(past.stored, past.preceding, past.same_step)
 
     # --- Shutdown ---
 
@@ -441,7 +441,7 @@ class _Past(NamedTuple):
     """The report's step."""
     own_step: int | None = None
     """Its training step, if its metrics have their own count."""
-    count: int = 0
+    preceding: int = 0
     """The number of records at the start of the file that precede it."""
     same_step: Sequence[Record] = ()
     """The later records that precede it too, because they hold other metrics of its step."""

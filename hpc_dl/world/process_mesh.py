@@ -1,6 +1,7 @@
 """The process mesh: each rank's place in pipeline, tensor, sharded and data parallelism."""
 
 import logging
+import math
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
@@ -135,7 +136,7 @@ def mesh(pipeline: int = 1, tensor: int = 1, shard: int = 1) -> Mesh:
 def _groups(ranks: NDArray[np.int64], *axes: int) -> list[list[int]]:
     """Return the groups of ranks that differ only along some axes of the mesh."""
     moved = np.moveaxis(ranks, axes, range(-len(axes), 0))
-    groups: list[list[int]] = moved.reshape(np.prod(moved.shape[: -len(axes)]), -1).tolist()
+    groups: list[list[int]] = moved.reshape(math.prod(moved.shape[: -len(axes)]), -1).tolist()
     return groups
 
 
@@ -153,7 +154,7 @@ def place(nodes: Sequence[str], layout: Layout) -> NDArray[np.int64]:
         firsts = ranks.reshape(len(ranks), -1)[:, 0]
         ranks = ranks[np.array(arrange([nodes[rank] for rank in firsts], length))]
     # Process groups number their members in ascending order. Sorting one axis keeps others sorted.
-    return np.sort(np.sort(np.sort(ranks, axis=3), axis=2), axis=1)
+    return np.asarray(np.sort(np.sort(np.sort(ranks, axis=3), axis=2), axis=1))
 
 
 def arrange(nodes: Sequence[str], length: int) -> list[list[int]]:

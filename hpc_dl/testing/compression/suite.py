@@ -173,7 +173,7 @@ def saved_residual(scheme: Scheme, traces: Sequence[Trace], unit: Unit) -> Array
             scheme.compressor.restore(server, values, unit)
             server = values
         residual += server
-    return cast(Array, residual)
+    return residual
 
 
 def _rounded_away(scheme: Scheme, traces: Sequence[Trace]) -> float:

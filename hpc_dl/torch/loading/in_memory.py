@@ -89,6 +89,6 @@ def _look_up(indices: Any, rows: np.ndarray) -> np.ndarray:
 def _select_shared(tensor: torch.Tensor, dim: int, index: torch.Tensor) -> torch.Tensor:
     """Select into shared memory, as ``default_collate`` does, so that a worker sends no copy."""
     size = len(index) * tensor[0].nbytes
-    storage = torch.UntypedStorage._new_shared(size)  # type: ignore[no-untyped-call]
+    storage = torch.UntypedStorage._new_shared(size)
     out = tensor.new_empty(0).set_(storage).view(len(index), *tensor.shape[1:])
     return torch.index_select(tensor, dim, index, out=out)

@@ -273,7 +273,7 @@ def _cross_entropy(
     if head.hidden.ndim != 2 or labels.shape != head.hidden.shape[:1] or not len(labels):
         return None
     kept = labels != ignore_index
-    losses = _ChunkedCrossEntropy.apply(head.hidden, head.weight, head.bias, labels * kept, head)  # type: ignore[no-untyped-call]
+    losses = _ChunkedCrossEntropy.apply(head.hidden, head.weight, head.bias, labels * kept, head)
     losses = torch.where(kept, losses, 0.0)
     if reduction == "none":
         return losses
