@@ -70,7 +70,8 @@ torch.manual_seed(0)
 data, model = torch.randn(2400, 8), torch.nn.Linear(8, 1)
 optimizer = hvd.DistributedOptimizer(torch.optim.Adam(model.parameters()), model.named_parameters())
 sampler = ShardedSampler(len(data), hvd.rank(), hvd.size(), batch_size=4, remainder="drop")
-loader = torch.utils.data.DataLoader(data, batch_sampler=sampler.batches, num_workers=1)
+workers = {{"num_workers": 1, "multiprocessing_context": "fork"}}
+loader = torch.utils.data.DataLoader(data, batch_sampler=sampler.batches, **workers)
 with Checkpointer("checkpoints", every_steps=20) as checkpoint:
     checkpoint.track(model=model, optimizer=optimizer, sampler=sampler)
     step = checkpoint.restore() or 0

@@ -80,22 +80,25 @@ def _protect_workers(multiprocessing: Any) -> None:
         target: Any = getattr(process, "_target", None)
         name = f"{getattr(target, '__module__', '')}.{getattr(target, '__name__', '')}"
         method = getattr(process, "_start_method", None) or multiprocessing.get_start_method()
-        if name not in _worker_functions:
-            if method == "forkserver":
-                process.hpc_dl_unblock = _Unblock()
+        is_worker = name in _worker_functions
+        if is_worker:
+            process._target = partial(_run_worker, os.getpid(), target)
+        elif method == "forkserver":  # It may start the server of later workers.
+            process.hpc_dl_unblock = _Unblock()
+        else:
             start(process)
             return
         if method != "fork":
             from multiprocessing import resource_tracker
 
             resource_tracker.ensure_running()  # Starting it would unblock SIGTERM.
-        process._target = partial(_run_worker, os.getpid(), target)
         # The inherited mask protects a spawned worker while it imports the script. A fork server
         # keeps it: if the server died, its workers would count as dead.
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
         try:
             start(process)
-            _protected[process.pid] = process._popen
+            if is_worker:
+                _protected[process.pid] = process._popen
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 

@@ -66,7 +66,9 @@ def run(arguments: Sequence[str]) -> None:
     is_compiled = path.endswith(".pyc") or source.startswith(MAGIC_NUMBER)
     loader_class = SourcelessFileLoader if is_compiled else SourceFileLoader
     loader = loader_class("__main__", path)
-    vars(main).update(__loader__=loader, __file__=path, __cached__=None)
+    vars(main).update(__loader__=loader, __file__=path)
+    if sys.version_info < (3, 15):
+        vars(main).update(__cached__=None)
     code = loader.get_code("__main__") if is_compiled else compile(source, path, "exec")
     assert code is not None
     exec(code, vars(main))

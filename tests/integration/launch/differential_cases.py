@@ -51,8 +51,9 @@ def after_main(function):
 """
 
 IDENTITY = """
-print(__name__, __file__, __package__, __cached__, __doc__, __spec__ and __spec__.name)
-print(type(__loader__).__name__, type(__builtins__).__name__, __annotations__)
+print(__name__, __file__, __package__, __doc__, __spec__ and __spec__.name)
+print(type(__loader__).__name__, type(__builtins__).__name__)
+print(globals().get("__cached__"), globals().get("__annotations__"))  # Newer Pythons lack them.
 print(sorted(name for name in globals() if name.startswith("__")))
 print(sys.argv, sys.path, sys.modules["__main__"].__dict__ is globals())
 """
@@ -318,6 +319,7 @@ SHUTDOWN = {
     "spawn pool in a module": Case(POOL.format("spawn"), command=("-m", "train"), slow=True),
     "forkserver pool": Case(POOL.format("forkserver"), slow=True),
     "forked child shuts down": Case(
+        "import warnings; warnings.filterwarnings('ignore', '.*is multi-threaded')\n"
         "if not os.fork():\n"
         "    log = open('log', 'w'); log.write('a'); atexit.register(print, 'child'); 1 / 0\n"
         "print(os.wait()[1])"
@@ -363,6 +365,7 @@ PEERS = {
 
 DIFFERENT = {
     "frames": Case("print(sys._getframe().f_back is None)", difference="The call stack"),
+    "fork": Case("os.fork() or os._exit(0)", difference="`os.fork()`", slow=True),
     "file at exit": Case(
         "atexit.register(lambda: print('__file__' in globals()))", difference="`__file__`"
     ),

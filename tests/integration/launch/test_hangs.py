@@ -6,6 +6,7 @@ import re
 import signal
 import subprocess
 import sys
+import textwrap
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -44,7 +45,8 @@ class Samples(torch.utils.data.Dataset):
 dist.init_process_group("gloo")
 model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(8, 1))
 optimizer = torch.optim.SGD(model.parameters(), 0.01)
-for step, batch in enumerate(torch.utils.data.DataLoader(Samples(), num_workers=1)):
+loader = torch.utils.data.DataLoader(Samples(), num_workers=1, multiprocessing_context="fork")
+for step, batch in enumerate(loader):
     if not {in_loader} and RANK == 1 and step == 10: fault()
     model(batch).sum().backward(); optimizer.step()
 """
@@ -149,8 +151,11 @@ def check_diagnosis(done: Outcome, remark: str, call: str) -> None:
 @pytest.mark.parametrize("kind", ["poll", "loader"])
 def test_a_hang_in_an_unchanged_ddp_script_is_diagnosed(launch: Launch, kind: str) -> None:
     fault, remark = FAULTS[kind]
-    done = launch(DDP.format(fault=fault, in_loader=kind == "loader"), options=ENDS_LATER)
-    check_diagnosis(done, remark, "all_")
+    text = DDP.format(fault=fault, in_loader=kind == "loader")
+    if kind == "loader":  # The worker of a fork server is no child of the rank.
+        classes, *main = text.replace('"fork"', '"forkserver"').partition("dist.init_")
+        text = f"{classes}if __name__ == '__main__':\n{textwrap.indent(''.join(main), '    ')}"
+    check_diagnosis(launch(text, options=ENDS_LATER), remark, "all_")
 
 
 @pytest.mark.parametrize("kind", ["file", "gil", "stopped"])

@@ -32,7 +32,7 @@ class Leaky(torch.utils.data.IterableDataset):
             kept.append(b"x" * (2 << 20))
             time.sleep(0.1)
             yield 0
-for batch in torch.utils.data.DataLoader(Leaky(), num_workers=1):
+for batch in torch.utils.data.DataLoader(Leaky(), num_workers=1, multiprocessing_context="fork"):
     pass
 """
 

@@ -134,7 +134,8 @@ def test_torchs_sampler_with_workers_and_a_loop_that_breaks(rehearse):
     sampler = "torch.utils.data.DistributedSampler(held_out, hvd.size(), hvd.rank())"
     mistakes = {
         "hvd.DataLoader(held_out, batch_size=64)": (
-            f"torch.utils.data.DataLoader(held_out, 8, sampler={sampler}, num_workers=1)"
+            f"torch.utils.data.DataLoader(held_out, 8, sampler={sampler}, num_workers=1, "
+            "multiprocessing_context='fork')"
         ),
         "counts[1] += len(y)\n": "counts[1] += len(y)\n        if counts[1] > 20: break\n",
         REDUCTION: "hvd.broadcast(counts, 0).tolist()",

@@ -142,11 +142,14 @@ def run(folder: Path, body: str) -> "subprocess.CompletedProcess[str]":
 
 
 @pytest.mark.parametrize(
-    "method", ["fork", *(pytest.param(x, marks=pytest.mark.slow) for x in ("spawn", "forkserver"))]
+    "method", ["fork", "forkserver", pytest.param("spawn", marks=pytest.mark.slow)]
 )
 def test_pools_outlive_slurms_signal_and_can_still_be_ended(tmp_path: Path, method: str) -> None:
     body = f"""
 context = multiprocessing.get_context({method!r})
+first = context.Process(target=report_mask)  # It starts the fork server, which the workers need.
+first.start()
+first.join()
 with context.Pool(1) as pool:
     slurm()  # The worker may still be starting.
     worker = pool.apply(os.getpid)
@@ -160,10 +163,10 @@ with concurrent.futures.ProcessPoolExecutor(1, context) as executor:
 other = context.Process(target=report_mask)
 other.start()
 other.join()
-print(other.exitcode, watcher.reason_to_stop(0))
+print(first.exitcode, other.exitcode, watcher.reason_to_stop(0))
 """
     done = run(tmp_path, body)
-    assert (done.returncode, done.stdout, done.stderr) == (0, "0 on SIGTERM\n", "")
+    assert (done.returncode, done.stdout, done.stderr) == (0, "0 0 on SIGTERM\n", "")
 
 
 def test_the_ranks_own_sigterm_ends_a_worker(tmp_path: Path) -> None:
