@@ -165,8 +165,6 @@ _NCCL_PARTS = ("MAJOR", "MINOR", "PATCH")
 # --- build tools ------------------------------------------------------------------------
 
 Gpu = Literal["nccl", "mpi", "none"]
-#: From version 81 on, setuptools removes modules that older builds import (pkg_resources).
-SETUPTOOLS_LIMIT = 81
 MIN_CMAKE = (3, 18)
 #: The oldest GCC that current frameworks support.
 MIN_GCC = 9
@@ -384,16 +382,12 @@ def _headers_problem() -> str | None:
 
 def _python_problems() -> list[str]:
     problems = []
-    modules = {"packaging": "packaging", "patch_ng": "patch-ng", "wheel": "wheel"}
-    missing = [package for module, package in modules.items() if not _importable(module)]
+    modules = ("packaging", "patch_ng", "setuptools", "wheel")
+    missing = [module.replace("_", "-") for module in modules if not _importable(module)]
     if missing:
         problems.append(
             f"Python packages are missing: {', '.join(missing)}; `pip install 'hpc_dl[horovod]'`"
         )
-    version = module_version("setuptools")
-    if version is None or int(version.partition(".")[0]) >= SETUPTOOLS_LIMIT:
-        state = "is not installed" if version is None else f"{version} is too new for this build"
-        problems.append(f"setuptools {state}; `pip install 'setuptools<{SETUPTOOLS_LIMIT}' wheel`")
     if not _importable("pip"):
         problems.append("this Python environment has no pip; `python -m ensurepip`")
     return problems

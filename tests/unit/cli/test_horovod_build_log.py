@@ -69,7 +69,7 @@ CASES = {
         "GCC at least as new",
     ),
     "linker, library": ("  /usr/bin/ld: cannot find -lnccl: No such file", "NCCL_HOME"),
-    "setuptools": ("  ModuleNotFoundError: No module named 'pkg_resources'", "setuptools<81"),
+    "setuptools": ("  ModuleNotFoundError: No module named 'distutils'", "--upgrade setuptools"),
 }
 
 
