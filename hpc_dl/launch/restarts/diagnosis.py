@@ -67,6 +67,8 @@ _MPIRUN_EXIT = re.compile(
     r"process rank (?P<rank>\d+) with PID \d+ on node (?P<node>\S+)\s+exited\s+on\s+signal\s+"
     r"(?P<number>\d+)"
 )
+#: srun has received SIGTERM, and kills its tasks.
+_SRUN_ENDED = "srun: forcing job termination"
 #: Open MPI aborts a rank whose peer on another node has died, and mpirun may hear of that first.
 SOCKET_CLOSED = "An error occurred in Socket closed"
 _MPIRUN_ABORT = re.compile(
@@ -173,7 +175,11 @@ def find_crash(first: Event, log: str) -> Optional[Crash]:
 
 
 def has_failed_task(log: str) -> bool:
-    """Return whether srun or mpirun has reported a rank that exited abnormally."""
+    """Return whether srun or mpirun has reported a rank that exited abnormally.
+
+    The reports of an srun that the script has ended, as it may that of a server, do not count.
+    """
+    log = log.partition(_SRUN_ENDED)[0]
     return bool(_SRUN_EXIT.search(log) or _MPIRUN_EXIT.search(log))
 
 

@@ -18,6 +18,7 @@ ECC = "RuntimeError: CUDA error: uncorrectable ECC error encountered"
 FATAL = "Fatal Python error: Segmentation fault"
 ABORTED = "Fatal Python error: Aborted"
 KILLED = "srun: error: n2: task 1: Killed"
+SHUT_DOWN = f"srun: forcing job termination\n{KILLED}"
 TERMINATED = "srun: error: n1: task 0: Terminated"
 NOT_LAUNCHED = "srun: error: task 0 launch failed: Unspecified error"
 
@@ -120,6 +121,7 @@ TABLE = [
     ("shell rank shell-finished", 0, {}, "finished", ""),  # os._exit(0)
     ("shell rank shell-finished", 0, {"log": FATAL}, "failed", "error"),
     ("shell rank shell-finished", 0, {"log": KILLED}, "failed", "error"),
+    ("shell rank rank-finished rank shell-finished", 0, {"log": SHUT_DOWN}, "finished", ""),
     ("shell rank shell-finished", 0, LOST, "requeue", "node failure"),
     ("shell rank shell-finished", 0, PREEMPTED, "requeue", PREEMPTION),
     ("shell rank rank rank-finished shell-finished", 0, PREEMPTED, "requeue", PREEMPTION),
