@@ -7,11 +7,15 @@ versions, and for Gloo in recent ones; without them, only the stacks show who is
 import json
 import sys
 from collections.abc import Callable, Iterator
+from functools import partial
+from itertools import groupby
 from typing import Any, NamedTuple
 
 from hpc_dl.health.instrumentation import observed
 
 _DUMPS = ("_dump_nccl_trace_json", "_dump_fr_trace_json")
+#: The NCCL backends of torch 2.16, for each of which a hook feeds a recorder of its own.
+_HOOKED_BACKENDS = ("nccl2", "nccl-lazy")
 #: A diagnosis names this many messages of a batch, and its last.
 _MAX_MESSAGES = 7
 
@@ -24,7 +28,8 @@ class PendingCall(NamedTuple):
     arguments: str = ""
     """What must be equal on all ranks, such as the number of elements."""
     gpu_state: str = ""
-    """With NCCL, ``started`` once torch has seen the GPU reach the call, and else ``scheduled``."""
+    """With NCCL before torch 2.16, ``started`` once the GPU has been seen to reach the call, and
+    else ``scheduled``."""
 
 
 def _dumps() -> Iterator[tuple[Any, dict[str, Any]]]:
@@ -35,6 +40,10 @@ def _dumps() -> Iterator[tuple[Any, dict[str, Any]]]:
     module = sys.modules.get("torch._C._distributed_c10d")
     for name in _DUMPS:
         if (dump := getattr(module, name, None)) is not None:
+            yield dump, json.loads(dump(False, False))
+    if module is not None and hasattr(world, "pg_flight_recorder_hooks"):
+        for backend in _HOOKED_BACKENDS:
+            dump = partial(module._dump_fr_trace_json, backend=backend)
             yield dump, json.loads(dump(False, False))
 
 
@@ -89,10 +98,17 @@ def _oldest_pending(
     def is_pending(entry: dict[str, Any]) -> bool:
         return not entry.get("retired") and entry.get("state") != "completed"
 
-    if dump.__name__ != _DUMPS[0] and not _is_behind(trace):  # Only NCCL's counters are ambiguous.
+    is_old_nccl = getattr(dump, "__name__", "") == _DUMPS[0]
+    if not is_old_nccl and not _is_behind(trace):  # Only that backend's counters are ambiguous.
         return None
-    if not any(map(is_pending, json.loads(dump(True, True)).get("entries", ()))):
+    pending = list(filter(is_pending, json.loads(dump(True, True)).get("entries", ())))
+    if not pending:
         return None  # This is the usual case, and listing only the active entries is cheap.
+    if not is_old_nccl:
+        # Each message has a number of its own, so a batch is all that a group has pending in a row.
+        _, batch_of_oldest = next(groupby(pending, lambda x: (x.get("pg_id"), x.get("is_p2p"))))
+        entries = list(batch_of_oldest)
+        return _describe_batch(entries if entries[0].get("is_p2p") else entries[:1])
     # torch never retires the parts of a batch, such as its sends, but only an entry that follows
     # them with the same sequence numbers.
     batches: dict[tuple[int, ...], list[dict[str, Any]]] = {}
@@ -101,13 +117,16 @@ def _oldest_pending(
         batches.setdefault(key, []).append(entry)
     for batch in batches.values():
         if is_pending(batch[-1]):
-            messages = [_describe(entry).name for entry in batch if entry.get("is_p2p")]
-            state = batch[-1].get("state", "") if dump.__name__ == _DUMPS[0] else ""
-            if not messages:
-                return _describe(batch[-1])._replace(gpu_state=state)
-            earlier = [name.partition(" #")[0] for name in messages[:-1]]
-            return PendingCall(", ".join([*earlier[:_MAX_MESSAGES], messages[-1]]), "", state)
+            return _describe_batch(batch)._replace(gpu_state=batch[-1].get("state", ""))
     return None
+
+
+def _describe_batch(batch: list[dict[str, Any]]) -> PendingCall:
+    messages = [_describe(entry).name for entry in batch if entry.get("is_p2p")]
+    if not messages:
+        return _describe(batch[-1])
+    earlier = [name.partition(" #")[0] for name in messages[:-1]]
+    return PendingCall(", ".join([*earlier[:_MAX_MESSAGES], messages[-1]]))
 
 
 def _describe(entry: dict[str, Any]) -> PendingCall:

@@ -40,12 +40,12 @@ hvd.allreduce(x)
 dist.all_reduce(x, group=dist.new_group())
 exchange(), exchange()
 torch.cuda.synchronize()
-entries = json.loads(torch._C._distributed_c10d._dump_nccl_trace_json())["entries"]
+entries = json.loads(torch._C._distributed_c10d._dump_fr_trace_json(backend="nccl2"))["entries"]
 assert len({entry["pg_id"] for entry in entries}) == 3
 assert min(entry["timeout_ms"] for entry in entries) > 7 * 86400e3
 while collectives.is_in_flight(True):  # until the watchdog has seen them complete
     time.sleep(0.1)
-if rank == 0:  # All-reduce #2 follows exchange #2, so torch's counters show nothing.
+if rank == 0:
     work = dist.all_reduce(x, async_op=True)
     assert collectives.is_in_flight(True)
     assert collectives.pending_call().name == "all_reduce #2"
@@ -64,7 +64,7 @@ dist.destroy_process_group()
 @SLOW
 def test_the_scripts_own_timeout_is_not_a_device_error(launch):
     script = """
-dist.distributed_c10d._set_pg_timeout(timedelta(seconds=2))
+dist.set_timeout(timedelta(seconds=2))
 time.sleep(200 * rank)
 dist.barrier()
 """
@@ -79,7 +79,7 @@ dist.barrier()
     ("call", "diagnosis"),
     [
         ("dist.all_reduce(x)", "all_reduce #2 .*no rank differs"),
-        ("exchange()", "send 0->1, recv 0<-1 #2 .*every send has its receive"),
+        ("exchange()", "send 0->1, recv 0<-1 #4 .*every send has its receive"),
         ("exchange() if rank else dist.all_reduce(x)", "all_reduce #2 .*does not match"),
     ],
 )
@@ -137,17 +137,11 @@ dist.destroy_process_group()
 
 
 @SLOW
-@pytest.mark.parametrize(
-    ("timing", "diagnosis"),
-    [
-        ("0", "no rank differs.*TORCH_NCCL_ENABLE_TIMING=1"),
-        ("1", "rank 1 on .* waiting for a GPU that has not reached the collective"),
-    ],
-)
-def test_a_hung_kernel_restarts_the_job(launch, timing, diagnosis):
-    script = START + CONNECT + HUNG_KERNEL
-    output = launch(script, "--hang-timeout=15", ranks=3, TORCH_NCCL_ENABLE_TIMING=timing)
-    assert re.search(f"the job hung: .*{diagnosis}", output)
+def test_a_hung_kernel_restarts_the_job(launch):
+    """Since torch 2.16, the flight recorder does not show which GPU has reached a collective."""
+    output = launch(START + CONNECT + HUNG_KERNEL, "--hang-timeout=15", ranks=3)
+    assert re.search("the job hung: .*all_reduce #27 .*no rank differs", output)
+    assert "TORCH_NCCL_ENABLE_TIMING" not in output
     assert "restarting (1 of" in output
 
 
@@ -214,10 +208,9 @@ def test_a_rank_that_has_used_its_gpu_attaches_itself(tmp_path, hpc_dl):
         *("supervise", "--hang-timeout=15", sys.executable, "-m", "torch.distributed.run"),
         *("--standalone", "--nproc-per-node=2", "train.py"),
         PATH=f"{slurm.bin}:{os.environ['PATH']}",
-        TORCH_NCCL_ENABLE_TIMING="1",
         **job,
     )
-    assert re.search("the job hung: rank 1 on .* waiting for a GPU .*; restarting", output)
+    assert re.search("the job hung: .*all_reduce #27 .*; restarting", output)
 
 
 ON_GPU_0 = CONNECT.replace("set_device(rank)", "set_device(0)")

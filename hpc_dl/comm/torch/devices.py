@@ -57,6 +57,17 @@ def resolve_backend(backend: str, device_type: str) -> str:
     return default_backend(device_type) if backend == "auto" else backend
 
 
+def has_nccl2() -> bool:
+    """Return whether torch's ``nccl`` is the backend that has replaced the old one in 2.16.
+
+    A process group of that backend is bound to one GPU, has one communicator for all peers, and is
+    visible to the flight recorder only through a hook.
+    """
+    return dist.is_nccl_available() and dist.ProcessGroupNCCL is getattr(
+        dist, "ProcessGroupNCCL2", None
+    )
+
+
 def _may_be_non_blocking() -> bool:
     """Return False if the user has chosen NCCL's mode, or if its non-blocking mode is faulty."""
     if "TORCH_NCCL_USE_COMM_NONBLOCKING" in os.environ:  # torch would prefer our option to it.
@@ -202,6 +213,29 @@ class DeviceCollectives:
             _in_bytes(in_counts, x.itemsize),
             dist.AllToAllOptions(),
         ).wait()
+
+
+class RecordedCollectives(DeviceCollectives):
+    """The collectives of an ``nccl2`` backend, which the flight recorder shows to the diagnosis."""
+
+    def __init__(self, backend: Any, members: Sequence[int], name: str):
+        """Wrap the backend in an unregistered ``ProcessGroup``, since only that can have hooks.
+
+        Args:
+            members: The group's ranks in the job.
+        """
+        kind = dist.ProcessGroup.BackendType.NCCL
+        group = dist.ProcessGroup(backend.rank(), backend.size())
+        group._set_default_backend(kind)
+        group._register_backend(torch.device("cuda"), kind, backend)
+        group._set_group_name(name)
+        super().__init__(group, len(members))
+        self._hook = dist.distributed_c10d.FlightRecorderHook.attach(group, list(members))
+
+    def close(self) -> None:
+        """Wait for pending collectives, shut down the process group, and stop recording."""
+        super().close()
+        self._hook.remove()
 
 
 @contextmanager

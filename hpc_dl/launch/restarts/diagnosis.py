@@ -19,6 +19,9 @@ _DEVICE_ERROR = re.compile(
     r"|(CUBLAS|CUDNN|HIPBLAS)_STATUS_(EXECUTION_FAILED|INTERNAL_ERROR)|miopenStatusInternalError"
     r"|[NR]CCL (error|communicator was aborted)|nccl[A-Z]\w+Error|DistBackendError.*[NRX]CCL"
     r"|[Ww]atchdog thread terminated"
+    # The NCCL backend of torch 2.16
+    r"|NCCL \w+ failed( in [\w ]+)?: |NCCL Async Error|Failed to initialize NCCL communicator"
+    r"|Aborting process on rank \d+ due to error"
     r"|(Memory access fault|HW Exception) by GPU|(ZE|UR|PI)_(RESULT_)?ERROR_DEVICE_|oneCCL: "
     # Horovod and XLA name the call that has failed.
     r"|\b(nccl|cuda|hip)[A-Z]\w+ failed: |NCCL async error: |[NR]CCL operation .* failed: "
@@ -28,6 +31,7 @@ _DEVICE_ERROR = re.compile(
 _TIMEOUT = re.compile(
     r"Watchdog caught collective|watchdog got stuck|WorkNCCL\(.* before timing out|NCCL timeout"
     r"|due to a collective timeout|setting up NCCL communicator.*([Tt]imeout|timed out)"
+    r"|Aborting process on rank \d+ due to timeout|NCCL operation timed out"
 )
 #: Errors of the same libraries that every restart would repeat.
 _SCRIPT_ERROR = re.compile(
@@ -43,7 +47,7 @@ _ASSERTION = re.compile(
 #: The last words of a process that is aborted outside Python, as by NCCL's watchdog.
 _ABORT = re.compile(
     r"(?:what\(\): +|(?=(?:Memory access fault|HW Exception) by GPU"
-    r"|ProcessGroupNCCL's watchdog got stuck))(.*)"
+    r"|ProcessGroupNCCL's watchdog got stuck|Aborting process on rank \d+ due to))(.*)"
 )
 #: What faulthandler prints on a fatal signal, which a launcher or a shell may hide.
 FATAL_ERROR = "Fatal Python error: "

@@ -13,6 +13,7 @@ import torch
 from hpc_dl.checkpoint.parts.tensor_subclasses import is_dtensor
 from hpc_dl.comm import Op, ThreadsCommunicator
 from hpc_dl.comm.mailbox import PeerFailedError
+from hpc_dl.comm.torch.devices import has_nccl2
 from hpc_dl.comm.torch.failures import LAUNCHER_GRACE
 from hpc_dl.comm.torch.store import dist
 from hpc_dl.core.arrays import NAME_IN_MODEL
@@ -556,6 +557,8 @@ def connect(mesh: Mesh, device: torch.device) -> Any:
         backend = dist.get_default_backend_for_device(device)
         if device.type == "cpu":
             backend = "gloo"  # HPC_DL_DDP_BACKEND's backend has no sends of its own.
+        elif backend == "nccl" and has_nccl2():
+            backend = "nccl-lazy"  # Otherwise a transfer would wait for those with other peers.
         # Only the members synchronize, so the cost does not grow with the number of pipelines.
         group = dist.new_group(members, backend=backend, use_local_synchronization=True)
         cache[key] = dist.group.WORLD, group

@@ -37,6 +37,7 @@ WATCHDOG = (
     "  what():  [PG ID 0 Rank 1] Process group watchdog thread terminated with exception: "
 )
 TIMED_OUT = WATCHDOG + "[Rank 1] Watchdog caught collective operation timeout: WorkNCCL(SeqNum=8)"
+ABORTING = "[TC][rank=1] Aborting process on rank 1 due to "
 ASSERTION = "Indexing.cu:1422: block: [0,0,0], thread: [32,0,0] Assertion `index < size` failed."
 WORKER = "RuntimeError: DataLoader worker (pid 7) is killed by signal: Killed."
 HOROVOD = "horovod.common.exceptions.HorovodInternalError: "
@@ -65,6 +66,9 @@ NODES = ["n1", "n2", "n3"]
         ("DistBackendError: [1] is setting up NCCL communicator: wait timeout", "", "", HANG),
         ("", "ProcessGroupNCCL's watchdog got stuck for 480 seconds", "", HANG),
         ("", f"{WATCHDOG}{ECC}\n{TIMED_OUT}", "", DEVICE_ERROR),
+        ("", f"{ABORTING}timeout - timeout watchdog detected operation timeout", "", HANG),
+        ("", f"{ABORTING}error - timeout watchdog detected operation error", "", DEVICE_ERROR),
+        ("RuntimeError: NCCL AllReduce failed: unhandled system error", "", "", DEVICE_ERROR),
         (
             "",
             "Memory access fault by GPU node-4 on address 0x7f. Reason: Unknown.",
