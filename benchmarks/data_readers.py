@@ -117,6 +117,7 @@ def _pixels(content: bytes) -> Any:
 def _loader(data: Any, case: Case, **options: Any) -> Iterable[int]:
     if "batch_sampler" not in options:
         options["batch_size"] = case.pictures.batch_size
+    options["multiprocessing_context"] = "fork"  # Some of these datasets cannot be pickled.
     return DataLoader(
         data, num_workers=case.workers, collate_fn=len, persistent_workers=True, **options
     )

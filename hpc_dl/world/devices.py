@@ -38,7 +38,7 @@ def select_torch_device(local_rank: int) -> None:
     # With one visible device, as under Slurm's --gpus-per-task, it is current already.
     if module is None or (count := module.device_count()) < 2:
         _selection = None
-    elif (chosen := _chosen_device(module)) is not None:
+    elif (chosen := chosen_device(module)) is not None:
         module.set_device(chosen)
         _selection = _Selection(thread, chosen, is_applied=True)
     else:
@@ -60,7 +60,7 @@ def select_torch_device(local_rank: int) -> None:
             initialize_cuda_first()
 
 
-def _chosen_device(module: Any) -> int | None:
+def chosen_device(module: Any) -> int | None:
     """Return the device that the script has set or put tensors on, if there is one."""
     if not module.is_initialized():
         return None

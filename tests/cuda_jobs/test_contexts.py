@@ -33,6 +33,11 @@ FIRST_USES = (
     "hvd.init(); torch.accelerator.set_device_index(own := 3 - own)",
     "torch.cuda.get_device_name(); hvd.init(); torch.zeros(1).cuda()",
     "own += 2; torch.zeros(1, device=own); hvd.init()",
+    # torch would bind these process groups to other GPUs.
+    "hvd.init(); torch.cuda.set_device(own := 1 - own); hvd.init(process_group=True); "
+    "torch.distributed.all_reduce(torch.ones(1, device=own))",
+    "torch.cuda.set_device(own := 1 - own); torch.distributed.init_process_group('hpc_dl'); "
+    "hvd.init(); torch.distributed.all_reduce(torch.ones(1, device=own))",
 )
 #: Runs each script on two forked ranks, because importing torch takes most of a launch.
 FORKING = """

@@ -77,7 +77,13 @@ def _may_be_non_blocking() -> bool:
 
 
 def make_backend(
-    name: str, store: Any, rank: int, size: int, timeout: timedelta | None, abortable: bool = False
+    name: str,
+    store: Any,
+    rank: int,
+    size: int,
+    timeout: timedelta | None,
+    abortable: bool = False,
+    device: torch.device | None = None,
 ) -> Any:
     """Create an accelerator's backend without registering a process group with torch.
 
@@ -87,6 +93,7 @@ def make_backend(
         timeout: The timeout of each collective; None keeps the backend's default.
         abortable: Another thread may abort the backend during a call. NCCL allows that only for a
             non-blocking communicator.
+        device: This rank's GPU. ``nccl2`` would guess it from the rank within the group.
     """
     if (kind := getattr(dist, f"ProcessGroup{name.upper()}", None)) is not None:
         if kind.Options is torch._C._distributed_c10d.Backend.Options:  # XCCL before torch 2.9
@@ -96,6 +103,9 @@ def make_backend(
             options.config.blocking = 0
         if timeout is not None:
             options._timeout = timeout
+        if name == "nccl" and has_nccl2():
+            options.lazy_init = True  # Connect in the first call, as the other backends do.
+            return kind(store, rank, size, options, device)
         return kind(store, rank, size, options)
     plugin = dist.Backend._plugins[name.upper()]
     timeout = timeout or dist.default_pg_timeout
@@ -226,6 +236,7 @@ class RecordedCollectives(DeviceCollectives):
         """
         kind = dist.ProcessGroup.BackendType.NCCL
         group = dist.ProcessGroup(backend.rank(), backend.size())
+        group.bound_device_id = backend.bound_device_id
         group._set_default_backend(kind)
         group._register_backend(torch.device("cuda"), kind, backend)
         group._set_group_name(name)
@@ -296,7 +307,7 @@ class DeviceTensors(ThroughHost):
     """The rank that uses each GPU of this node, by the GPU's identity."""
 
     @abstractmethod
-    def _make_collectives(self, backend: str) -> DeviceCollectives:
+    def _make_collectives(self, backend: str, device: torch.device) -> DeviceCollectives:
         """Connect the devices of these ranks. Collective: every rank must call it."""
 
     @functools.cached_property
@@ -332,7 +343,7 @@ class DeviceTensors(ThroughHost):
         if backend != "gloo":
             check_backend(backend)
             self._check_gpus(device, backend)
-            self._devices = self._make_collectives(backend)
+            self._devices = self._make_collectives(backend, device)
 
     def _check_gpus(self, device: torch.device, backend: str) -> None:
         """Raise an error if two ranks share a GPU, which NCCL does not support."""

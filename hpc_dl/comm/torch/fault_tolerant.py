@@ -94,7 +94,7 @@ class ElasticGroup(DeviceTensors, TcpCommunicator):
 
     # --- tensors on GPUs ------------------------------------------------------------
 
-    def _make_collectives(self, backend: str) -> DeviceCollectives:
+    def _make_collectives(self, backend: str, device: torch.device) -> DeviceCollectives:
         """Connect the devices, through a store that rank 0 hosts."""
         host = self._member.connections.peers[self._member.number].host
         store = None
@@ -107,7 +107,9 @@ class ElasticGroup(DeviceTensors, TcpCommunicator):
 
         def connect() -> Any:
             own = dist.PrefixStore(prefix, store or open_store(first, int(port), None, False))
-            return make_process_group(own, self.rank, self.size, backend, host, abortable=True)
+            return make_process_group(
+                own, self.rank, self.size, backend, host, abortable=True, device=device
+            )
 
         self._recoverable.connect(connect)
         return self._recoverable
@@ -192,7 +194,7 @@ class WarmupGroup(DeviceTensors, WarmupCommunicator):
     _backend = "auto"
     _gpus_are_connected = True  # There are no peers yet.
 
-    def _make_collectives(self, backend: str) -> DeviceCollectives:
+    def _make_collectives(self, backend: str, device: torch.device) -> DeviceCollectives:
         raise AssertionError("there is nobody to connect to yet")
 
     def _broadcast_device(self, x: Any, root: int) -> None:

@@ -25,6 +25,7 @@ from hpc_dl.comm.shm.mapped_files import BufferFile
 from hpc_dl.comm.torch.devices import make_backend
 from hpc_dl.comm.torch.store import dist
 from hpc_dl.core.arrays import gpu_type
+from hpc_dl.core.launcher_env import find_place
 from hpc_dl.core.text import plural
 from hpc_dl.errors import OptionError
 from hpc_dl.torch.backend.call_agreement import Call, check_all_to_all, describe_call
@@ -57,6 +58,7 @@ from hpc_dl.torch.backend.work import (
     CompletedWork,
     native_work,
 )
+from hpc_dl.world.devices import chosen_device
 from hpc_dl.world.state import show_log
 
 log = logging.getLogger("hpc_dl.comm")
@@ -130,8 +132,12 @@ class HpcDlProcessGroup(dist.ProcessGroup):
         self._torch = dist.ProcessGroup(store, rank, size)
         member = join(store, rank, size, timeout, node_size)
         for device, kind, backend in _backends_of_torch(member):
+            gpu = getattr(backend, "bound_device_id", None)
             for group in (self, self._torch):
                 group._register_backend(torch.device(device), kind, backend)
+            if gpu is not None:
+                # Registering has unbound it. If the group were bound, torch would try to split it.
+                backend.bound_device_id = gpu
         for group in (self, self._torch):
             group._set_default_backend(dist.ProcessGroup.BackendType.GLOO)
         self._queued_gloo = QueuedGloo(member)
@@ -530,6 +536,16 @@ def _method_name(*names: str) -> str:
     return next(name for name in names if hasattr(dist.ProcessGroup, name))
 
 
+def _likely_gpu(rank: int) -> torch.device:
+    """Return the GPU that the script has chosen, or else that of its local rank; start no CUDA."""
+    index = chosen_device(torch.cuda)
+    if index is None:
+        local_rank = find_place().local_rank
+        job_rank = dist.get_rank() if dist.is_initialized() else rank
+        index = (job_rank if local_rank is None else local_rank) % torch.cuda.device_count()
+    return torch.device("cuda", index)
+
+
 def _backends_of_torch(member: GroupMember) -> list[tuple[str, Any, Any]]:
     """Create torch's own backends for the devices of this machine."""
     kinds = dist.ProcessGroup.BackendType
@@ -539,7 +555,8 @@ def _backends_of_torch(member: GroupMember) -> list[tuple[str, Any, Any]]:
     found = [("cpu", kinds.GLOO, gloo)]
     if (device := gpu_type()) is not None and (name := gpu_backend()):
         store = dist.PrefixStore(name, member.store)
-        backend = make_backend(name, store, member.rank, member.size, member.timeout)
+        gpu = _likely_gpu(member.rank) if name == "nccl" else None
+        backend = make_backend(name, store, member.rank, member.size, member.timeout, device=gpu)
         # torch cannot register a backend that is itself a process group written in Python.
         if not isinstance(backend, dist.ProcessGroup):
             found.append((device, getattr(kinds, name.upper(), kinds.CUSTOM), backend))
