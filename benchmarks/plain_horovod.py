@@ -13,6 +13,8 @@ from unittest.mock import patch
 #: hpc_dl sets this when it runs over Horovod, whose thread shares the rank's core. Plain Horovod
 #: gets the same advantage.
 YIELD = {"OMPI_MCA_mpi_yield_when_idle": "1"}
+#: The cycle times with the lowest latency. Which is better depends on the call.
+CYCLES_MS = (0.0, 0.1)
 
 
 @contextmanager

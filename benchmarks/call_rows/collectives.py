@@ -11,7 +11,7 @@ from types import ModuleType
 
 import torch
 import torch.distributed as dist
-from plain_horovod import plain_horovod
+from plain_horovod import CYCLES_MS, YIELD, plain_horovod
 from torch import nn
 
 import hpc_dl.torch as hvd
@@ -28,8 +28,9 @@ def with_horovod(call: Callable[[ModuleType], object], **others: Callable[[], ob
     if find_spec("horovod") is not None:
         import horovod.torch as horovod
 
-        # Without a pause between its cycles, Horovod has its lowest latency.
-        variants["Horovod"] = Variant(partial(call, horovod), partial(plain_horovod, 0.0))
+        for cycle_ms in CYCLES_MS:
+            running = partial(plain_horovod, cycle_ms)
+            variants[f"Horovod ({cycle_ms:g} ms)"] = Variant(partial(call, horovod), running)
     return variants
 
 
@@ -121,6 +122,7 @@ def gloo() -> Iterator[None]:
 
 def rows() -> Iterator[Row]:
     """Yield the rows."""
+    os.environ.update(YIELD)
     hvd.init("mpi")
     # Older versions of torch lack the new names of these collectives.
     warnings.filterwarnings("ignore", "`torch.distributed.*` is deprecated", FutureWarning)

@@ -2,16 +2,18 @@
 
 import os
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from types import ModuleType
 from typing import Any
+from unittest.mock import patch
 
 import horovod.tensorflow as horovod
 import keras_fit
 import numpy as np
 import tensorflow as tf
 import tf_keras
-from plain_horovod import YIELD
+from plain_horovod import CYCLES_MS, YIELD
 from tensorflow_calls import SHAPE, horovod_running
 
 import hpc_dl.keras
@@ -22,9 +24,18 @@ from call_rows import OURS, Row, Variant, Variants
 Call = Callable[[ModuleType], Callable[[], Any]]
 
 
+@contextmanager
+def horovod_with(cycle_ms: float) -> Iterator[None]:
+    """Run Horovod with a cycle time."""
+    with patch.dict(os.environ, HOROVOD_CYCLE_TIME=str(cycle_ms)), horovod_running():
+        yield
+
+
 def beside_horovod(call: Call) -> Variants:
     """Return the same call of both libraries."""
-    return {OURS: call(hvd), "Horovod": Variant(call(horovod), horovod_running)}
+    theirs = call(horovod)
+    peers = {f"Horovod ({ms:g} ms)": Variant(theirs, partial(horovod_with, ms)) for ms in CYCLES_MS}
+    return {OURS: call(hvd), **peers}
 
 
 def eager(name: str, values: int, options: dict[str, Any], library: ModuleType) -> Any:
@@ -91,7 +102,7 @@ def predictions(case: keras_fit.Case, samples: int) -> Variants:
 
 def rows() -> Iterator[Row]:
     """Yield the rows."""
-    os.environ.update(YIELD, HOROVOD_CYCLE_TIME="0.1")
+    os.environ.update(YIELD)
     hvd.init("mpi")
     strategy = keras_fit.multi_worker_strategy()
     calls: dict[str, Call] = {}

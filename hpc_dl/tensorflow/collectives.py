@@ -105,7 +105,7 @@ def _choose_call(
                 "alltoall and broadcast"
             )
             warn_of_host_copies(group, "some collectives", why)
-        return partial(host.call, process_set=process_set, name=name)
+        return partial(host.call, process_set=process_set, name=name, read_only=True)
     call: Callable[..., list[Any]] = on_device.call
     return call
 
@@ -283,7 +283,7 @@ def allreduce_dense(
         elif on_device is not None:
             outputs = on_device.allreduce(group, inputs, op, factors.product, name)
         else:
-            outputs = host.call(on_host, inputs, types, shapes, process_set, name)
+            outputs = host.call(on_host, inputs, types, shapes, process_set, name, read_only=True)
         return tuple(outputs), gradient
 
     results = list(run(*tensors))

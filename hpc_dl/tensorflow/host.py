@@ -72,6 +72,7 @@ def call(
     shapes: Sequence[Any],
     process_set: ProcessSet | None = global_process_set,
     name: str | None = None,
+    read_only: bool = False,
 ) -> list[Any]:
     """Call ``function`` on the NumPy values of ``tensors``.
 
@@ -82,6 +83,7 @@ def call(
         process_set: The ranks that make this call together, or None if it needs no other rank.
         name: Matches the call across ranks in a TensorFlow 1 graph. The default is the names of
             ``tensors``. Such a graph makes the call only if a result is used.
+        read_only: Whether ``function`` accepts read-only arrays, which saves an eager call a copy.
 
     Raises:
         UnsupportedError: The call is inside an XLA function, or a ``tf.distribute`` strategy that
@@ -91,7 +93,7 @@ def call(
     if tf.executing_eagerly():
         try:
             given = (t if isinstance(t, tf.Tensor) else tf.convert_to_tensor(t) for t in tensors)
-            results = function(*(np.asarray(t.numpy()) for t in given))
+            results = function(*(_view(t) if read_only else np.asarray(t.numpy()) for t in given))
         except HpcDlError as error:
             raise as_tensorflow(error).with_traceback(error.__traceback__) from None
         return [
@@ -123,6 +125,14 @@ def call(
     for output, shape in zip(outputs, shapes, strict=True):
         output.set_shape(shape)
     return list(outputs)
+
+
+def _view(tensor: tf.Tensor) -> Array:
+    """Return a read-only view of an eager tensor on the host, or a copy of one on a GPU."""
+    # `np.asarray(tensor)` fails for a scalar of bfloat16, which the buffer protocol lacks.
+    view: Array = np.asarray(tensor._numpy()).view()
+    view.flags.writeable = False
+    return view
 
 
 def call_for_effect(

@@ -687,3 +687,21 @@ def test_several_devices_in_a_rank_are_refused(monkeypatch):
     monkeypatch.setattr(tf.distribute, "get_strategy", lambda: strategy)
     with pytest.raises(UnsupportedError, match=r"2 devices in this rank.*hpc-dl launch"):
         hvd.allreduce(mine())
+
+
+@pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
+def test_eager_collectives_read_their_input_in_place(dtype, monkeypatch):
+    variable = tf.Variable(tf.ones((2 * hvd.size(), 2), dtype))
+    with monkeypatch.context() as patch:
+        patch.setattr(type(tf.constant(0)), "numpy", None)  # It copies.
+        results = [
+            hvd.allreduce(variable),
+            hvd.allreduce(variable[0, 0]),
+            hvd.allgather(variable),
+            hvd.broadcast(variable, 0),
+            hvd.alltoall(variable),
+            hvd.reducescatter(variable),
+        ]
+    variable.assign_add(variable)
+    for result in results:
+        np.testing.assert_array_equal(tf.cast(result, tf.float32), 1)

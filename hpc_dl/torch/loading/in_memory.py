@@ -14,6 +14,10 @@ from torch.utils import data
 from torch.utils.data._utils.collate import default_collate_fn_map
 
 _INDEX_TYPES = (list, tuple, range, np.ndarray, torch.Tensor)
+#: From this size on, NumPy asks Linux for huge pages.
+_LARGE_BYTES = 4 << 20
+#: The alignment of torch's allocator, on which the rounding of some kernels depends.
+_ALIGNMENT = 64
 
 
 def has_default_collation(loader: data.DataLoader[Any]) -> bool:
@@ -66,14 +70,14 @@ def read_rows(dataset: Any, keys: Any) -> Any:
         index = torch.from_numpy(rows)
         if rows.ndim != 1:
             return None
-        select = torch.index_select if data.get_worker_info() is None else _select_shared
+        is_shared = data.get_worker_info() is not None
         if type(dataset) is data.TensorDataset:
-            return [select(tensor, 0, index) for tensor in dataset.tensors]
+            return [_select(tensor, index, is_shared) for tensor in dataset.tensors]
         if type(dataset) is np.ndarray:
             if has_torch_function_unary(index):  # Collation would use torch's default device.
                 return None
             dataset = torch.from_numpy(dataset)
-        return select(dataset, 0, index)
+        return _select(dataset, index, is_shared)
     except Exception:
         # `index_select` refuses negative indices, other keys than integers, and some dtypes.
         # Reading by samples then gives torch's result, or its error.
@@ -86,9 +90,22 @@ def _look_up(indices: Any, rows: np.ndarray) -> np.ndarray:
     return np.asarray(indices).take(rows, 0)
 
 
-def _select_shared(tensor: torch.Tensor, dim: int, index: torch.Tensor) -> torch.Tensor:
-    """Select into shared memory, as ``default_collate`` does, so that a worker sends no copy."""
-    size = len(index) * tensor[0].nbytes
-    storage = torch.UntypedStorage._new_shared(size)
-    out = tensor.new_empty(0).set_(storage).view(len(index), *tensor.shape[1:])
-    return torch.index_select(tensor, dim, index, out=out)
+def _select(tensor: torch.Tensor, index: torch.Tensor, is_shared: bool) -> torch.Tensor:
+    """Copy rows into a new tensor.
+
+    Args:
+        is_shared: Use shared memory, as ``default_collate`` does, so that a worker sends no copy.
+    """
+    shape = index.shape[0], *tensor.shape[1:]
+    size = shape[0] * tensor.nbytes // tensor.shape[0]
+    if is_shared:
+        storage = torch.UntypedStorage._new_shared(size)  # type: ignore[no-untyped-call]
+    elif size >= _LARGE_BYTES:
+        # malloc often returns a large batch to the kernel. With torch's small pages, faulting the
+        # next one in would take several times as long as filling it.
+        memory = np.empty(size + _ALIGNMENT, np.uint8)
+        start = -memory.ctypes.data % _ALIGNMENT
+        storage = torch.from_numpy(memory[start : start + size]).untyped_storage()
+    else:
+        return torch.index_select(tensor, 0, index)
+    return torch.index_select(tensor, 0, index, out=tensor.new_empty(0).set_(storage, 0, shape))

@@ -148,6 +148,18 @@ def test_a_worker_selects_into_shared_memory(monkeypatch):
     assert described(batch) == described(torch.stack([table[3], table[1]]))
 
 
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.parametrize("layout", [torch.contiguous_format, torch.channels_last])
+def test_a_large_batch_is_aligned_in_memory_from_numpy(dtype, layout):
+    images = torch.rand(3, 4, 512, 512).to(dtype, memory_format=layout)
+    batch = read_rows(images, [2, 0])
+    expected = data.default_collate([images[2], images[0]])
+    assert not batch.untyped_storage().resizable()
+    assert batch.data_ptr() % 64 == 0
+    assert (batch.dtype, batch.stride()) == (dtype, expected.stride())
+    assert torch.equal(batch, expected)
+
+
 def calls_per_batch(dataset, batch_size):
     """Return the calls that a further batch adds to an epoch, by the name of the function."""
 
