@@ -75,7 +75,9 @@ def discard_output(descriptor: int) -> None:
     os.set_blocking(descriptor, True)
     actions: list[tuple[int | str, ...]] = [(os.POSIX_SPAWN_DUP2, descriptor, 0)]
     actions += [(os.POSIX_SPAWN_OPEN, number, os.devnull, os.O_WRONLY, 0) for number in (1, 2)]
-    os.posix_spawn("/bin/sh", ["sh", "-c", "exec cat"], {}, file_actions=actions, setsid=True)
+    # Its own group keeps the terminal's signals away. A Python that was built for an old glibc, as
+    # conda's is, cannot spawn into a new session.
+    os.posix_spawn("/bin/sh", ["sh", "-c", "exec cat"], {}, file_actions=actions, setpgroup=0)
 
 
 def core_sharing_variables(ranks: int) -> dict[str, str]:
