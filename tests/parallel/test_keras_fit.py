@@ -3,6 +3,7 @@
 import csv
 import itertools
 import logging
+import pickle
 import random
 import types
 import warnings
@@ -27,6 +28,7 @@ from hpc_dl.core import omissions
 from hpc_dl.errors import MismatchError, OptionError, UnsupportedError
 from hpc_dl.keras.callbacks.resume import completed_fits
 from hpc_dl.keras.fitting import dealing
+from hpc_dl.keras.fitting.shares import ValidationShare, as_py_dataset
 
 pytestmark = [
     pytest.mark.system,
@@ -392,6 +394,16 @@ def test_a_py_dataset_may_become_shorter(package):
     expected = network(package).fit(Shrinking(*samples(20), 4), epochs=3, **QUIET)
     found = hvd.fit(network(package), Shrinking(*samples(20), 4), epochs=3, **QUIET)
     assert_same_training(found, expected)
+
+
+@pytest.mark.parametrize("package", ["keras", "tf_keras"])
+def test_a_share_can_be_sent_to_worker_processes(package):
+    """From Python 3.14 on, Keras does not fork its workers, but pickles the dataset for them."""
+    package = package_or_skip(package)
+    x, y = samples(8, "float32")
+    share = ValidationShare(Batches.of(package)(x, y, 4), [1], seed=0)
+    received = pickle.loads(pickle.dumps(as_py_dataset(share, package)))
+    np.testing.assert_equal(received[0], (x[4:], y[4:]))
 
 
 def test_ragged_sparse_and_string_batches(tf):

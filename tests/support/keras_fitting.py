@@ -1,6 +1,7 @@
 """Small models, datasets and comparisons for the tests of ``hvd.fit``, in Keras 3 and Keras 2."""
 
 import functools
+import importlib
 
 import keras
 import numpy as np
@@ -80,6 +81,11 @@ class Batches(_OfKeras):
     def base(package):
         return package.utils.Sequence
 
+    def __reduce__(self):
+        # Worker processes cannot look up the class that `of` has made.
+        package = "keras" if isinstance(self, keras.utils.PyDataset) else "tf_keras"
+        return _empty_batches, (package,), vars(self)
+
     def __len__(self):
         return -(-len(self.x) // self._batch_size)
 
@@ -92,6 +98,10 @@ class Batches(_OfKeras):
     def on_epoch_end(self):
         if self._is_random:
             np.random.shuffle(self._order)
+
+
+def _empty_batches(package):
+    return object.__new__(Batches.of(importlib.import_module(package)))
 
 
 class CrashError(Exception):

@@ -366,8 +366,21 @@ class _PyDataset(_Forwarding, keras.utils.PyDataset):
 
 
 @functools.cache
-def _sequence_class(package: Any) -> Any:
-    return type("_Sequence", (_Forwarding, package.utils.Sequence), {})
+def _sequence_class() -> Any:
+    import tf_keras
+
+    class Keras2Sequence(_Forwarding, tf_keras.utils.Sequence):
+        def __reduce__(self) -> tuple[Any, ...]:
+            # Worker processes that are not forked cannot look up a local class.
+            return _as_sequence, (self.share,)
+
+    return Keras2Sequence
+
+
+def _as_sequence(share: Share) -> Any:
+    data = _sequence_class()()
+    data.share = share
+    return data
 
 
 @functools.cache
@@ -422,12 +435,11 @@ def count_batches(data: Any) -> int | None:
 
 def as_py_dataset(share: Share, package: Any = keras, **workers: Any) -> Any:
     """Return an indexed share as an argument for the ``fit`` of ``keras`` or ``tf_keras``."""
-    if package is keras:
-        data = _PyDataset(**worker_options(share.dataset) | workers)
-    else:
-        data = _sequence_class(package)()
+    if package is not keras:
+        return _as_sequence(share)
+    data = _PyDataset(**worker_options(share.dataset) | workers)
     data.share = share
-    if package is keras and share.samples is not None and not share.samples.has_targets:
+    if share.samples is not None and not share.samples.has_targets:
         # The step of an autoencoder would otherwise receive its inputs in a tuple.
         return plain_adapter_class()(data)
     return data
