@@ -78,12 +78,25 @@ class SyncBatchNorm(_BatchNorm):
             )
 
     @inlined
+    def _check_channels_and_dtype(self, input: torch.Tensor) -> None:
+        # Unlike `F.batch_norm`, the kernels check nothing, and would read beyond the weights.
+        by_channel = self.running_mean if self.weight is None else self.weight
+        if by_channel is not None and input.shape[1] != by_channel.shape[0]:
+            raise ValueError(
+                f"SyncBatchNorm needs {by_channel.shape[0]} channels in dimension 1, got an input "
+                f"of shape {tuple(input.shape)}"
+            )
+        if not input.is_floating_point():
+            raise ValueError(f"SyncBatchNorm needs a floating-point input, got {input.dtype}")
+
+    @inlined
     def forward(self, input: torch.Tensor) -> torch.Tensor:
         """Normalize ``input``. In training mode, every rank of the process set must call it."""
         self._check_input_dim(input)
         use_batch = self.training or self.running_mean is None
         if not use_batch or not is_initialized() or self.process_set.size() == 1:
             return super().forward(input)
+        self._check_channels_and_dtype(input)
         if input.is_cpu and not is_dynamo_compiling():
             return self._forward_on_cpu(input)
         if input.is_cpu or has_float64(input.device):
@@ -92,8 +105,11 @@ class SyncBatchNorm(_BatchNorm):
             moments = _differentiable_moments(input, self.process_set)
             scale = torch.rsqrt(moments.variance + self.eps)
             shift = -moments.mean * scale
-            if self.affine:
-                scale, shift = scale * self.weight, shift * self.weight + self.bias
+            if self.weight is not None:
+                scale = scale * self.weight
+                shift = shift * self.weight
+            if self.bias is not None:
+                shift = shift + self.bias
             output = (input * _by_channel(scale, input) + _by_channel(shift, input)).to(input.dtype)
         if self.training and self.track_running_stats:
             self._track(*(moment.detach() for moment in moments))
@@ -218,7 +234,7 @@ class _NormalizeOnCpu(torch.autograd.Function):
     ) -> Tensor:
         ctx.save_for_backward(x, weight, mean, variance)
         ctx.samples = samples
-        ctx.eps = eps
+        ctx.eps = float(eps)  # A NumPy float64 would promote the arrays of backward.
         ctx.group = group
         if not x.numel():
             return torch.empty_like(x)

@@ -1,9 +1,11 @@
 """SyncBatchNorm over ranks equals BatchNorm over all their samples."""
 
+import numpy as np
 import pytest
 import torch
 
 import hpc_dl.torch as hvd
+from hpc_dl.torch import sync_batch_norm
 
 pytestmark = [
     pytest.mark.ranks(2),
@@ -87,6 +89,34 @@ def test_halves_are_summed_in_float32(device):
 def test_too_few_dimensions():
     with pytest.raises(ValueError, match="2 dimensions"):
         hvd.SyncBatchNorm(3)(torch.zeros(3))
+
+
+@pytest.mark.parametrize("options", [{}, {"affine": False}, {"track_running_stats": False}])
+@pytest.mark.parametrize("channels", [1, 8])
+def test_other_channels_are_refused(channels, options, device):
+    layer = hvd.SyncBatchNorm(4, **options).to(device)
+    with pytest.raises((ValueError, RuntimeError), match=rf"4 channels|should contain {channels}"):
+        layer(torch.ones(3, channels, 5).to(device))
+
+
+def test_integers_are_refused():
+    with pytest.raises((ValueError, RuntimeError), match=r"uint8|Byte|mixed dtype"):
+        hvd.SyncBatchNorm(4)(torch.ones(3, 4, dtype=torch.uint8))
+
+
+@pytest.mark.parametrize("has_float64", [True, False])
+def test_a_converted_layer_with_a_numpy_eps_and_no_bias(has_float64, device, monkeypatch):
+    monkeypatch.setattr(sync_batch_norm, "_tries_float64", lambda _: has_float64)
+    data = torch.randn(rows_of(hvd.size() - 1).stop, 3, generator=torch.Generator().manual_seed(0))
+    whole = torch.nn.BatchNorm1d(3, eps=np.float64(0.1))
+    whole.bias = None
+    x = data.clone().requires_grad_()
+    whole(x).pow(3).sum().backward()
+    whole.zero_grad()
+    synced = hvd.SyncBatchNorm.convert_sync_batchnorm(whole).to(device)
+    mine = data[rows_of(hvd.rank())].to(device).requires_grad_()
+    synced(mine).pow(3).sum().backward()
+    torch.testing.assert_close(mine.grad.cpu(), x.grad[rows_of(hvd.rank())], rtol=1e-4, atol=1e-4)
 
 
 @pytest.mark.parametrize(

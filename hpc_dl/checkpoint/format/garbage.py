@@ -5,9 +5,12 @@ They would trigger several collections of the whole process, which take as long 
 """
 
 import gc
+import os
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
+
+_is_paused = False
 
 
 @contextmanager
@@ -17,11 +20,24 @@ def collection_paused() -> Iterator[None]:
     On other threads than the main one, this does nothing. The script runs beside them, and may
     fork a worker or change the setting meanwhile.
     """
-    pauses = gc.isenabled() and threading.current_thread() is threading.main_thread()
-    if pauses:
-        gc.disable()
+    global _is_paused
+    if not gc.isenabled() or threading.current_thread() is not threading.main_thread():
+        yield
+        return
     try:
+        _is_paused = True
+        gc.disable()
         yield
     finally:
-        if pauses:
-            gc.enable()
+        _end_pause()
+
+
+def _end_pause() -> None:
+    global _is_paused
+    if _is_paused:
+        gc.enable()
+        _is_paused = False
+
+
+# A pool replaces its workers from a thread of its own, and such a child never leaves the block.
+os.register_at_fork(after_in_child=_end_pause)

@@ -206,3 +206,17 @@ def test_the_garbage_collector_is_left_as_the_script_has_set_it() -> None:
         assert not gc.isenabled()
     finally:
         gc.enable()
+
+
+@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+@pytest.mark.parametrize("is_enabled", [True, False])
+def test_a_process_that_is_forked_during_a_pause_has_the_scripts_setting(is_enabled) -> None:
+    if not is_enabled:
+        gc.disable()
+    try:
+        with collection_paused(), collection_paused():
+            if (child := os.fork()) == 0:
+                os._exit(gc.isenabled())
+    finally:
+        gc.enable()
+    assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == is_enabled
