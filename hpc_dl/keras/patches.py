@@ -1,4 +1,4 @@
-"""Process-wide patches of Keras internals, tested on Keras 3.7 to 3.16.
+"""Process-wide patches of Keras internals, tested on Keras 3.16.
 
 They leave models without a distributed optimizer or a synchronized layer unchanged, except for
 `reduce_evaluation_once` and the two patches for ``--as-horovod``.

@@ -1,4 +1,4 @@
-"""Patches of TensorFlow, and of Keras 2 for scripts without the Keras adapter. Tested on 2.21."""
+"""Patches of TensorFlow, and of Keras 2 for scripts without the Keras adapter. Tested on 2.22."""
 
 import functools
 from collections.abc import Callable

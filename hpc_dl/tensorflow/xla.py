@@ -48,6 +48,7 @@ def find_unsupported_node(function: Any) -> Any:
     """Return a ``NodeDef`` of a concrete function for which XLA has no kernel, or None.
 
     XLA makes the same check, but only when the function runs and its batch has been consumed.
+    Unused stateless nodes count too, because XLA ignores them only from TensorFlow 2.22 on.
     """
     library = {f.signature.name: f for f in function.graph.as_graph_def().library.function}
     pending = [function.function_def]

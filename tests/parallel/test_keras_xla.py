@@ -383,7 +383,7 @@ def test_an_update_that_xla_cannot_compile_runs_without_it(caplog):
 @pytest.mark.parametrize(
     ("function", "compiles"),
     [
-        pytest.param(lambda x: [in_numpy(x), x][1], False, id="unused"),
+        pytest.param(lambda x: [tf.numpy_function(np.cos, [x], x.dtype), x][1], False, id="unused"),
         pytest.param(lambda x: [tf.debugging.assert_positive(x), x][1], True, id="assertion"),
         pytest.param(lambda x: tf.map_fn(tf.sin, x), True, id="loop"),
         pytest.param(lambda x: tf.map_fn(in_numpy, x), False, id="nested"),
@@ -397,6 +397,13 @@ def test_the_search_for_unsupported_operations_agrees_with_xla(function, compile
     assert (find_unsupported_node(compiled) is None) == compiles
     with nullcontext() if compiles else pytest.raises(tf.errors.InvalidArgumentError):
         compiled(x)
+
+
+@pytest.mark.system
+def test_the_search_finds_an_unused_stateless_operation():
+    """TensorFlow 2.22 prunes it, but earlier versions fail to compile it."""
+    function = tf.function(lambda x: [in_numpy(x), x][1], jit_compile=True, autograph=False)
+    assert "PyFunc" in find_unsupported_node(function.get_concrete_function(tf.ones(2))).op
 
 
 def test_collectives_in_custom_steps_run_without_xla_and_without_a_callback(caplog):

@@ -1,4 +1,4 @@
-"""Patches of Keras internals for the callbacks, tested on Keras 3.16 and ``tf_keras`` 2.21.
+"""Patches of Keras internals for the callbacks, tested on Keras 3.16 and ``tf_keras`` 2.22.
 
 Most are installed at import, because ``model.fit(..., callbacks=[Callback()])`` looks up the method
 before it creates the callback. Calls without our callbacks and optimizers are unchanged.

@@ -1,4 +1,4 @@
-"""Patches of Keras internals for ``hvd.fit``, tested on Keras 3.16 and ``tf_keras`` 2.21.
+"""Patches of Keras internals for ``hvd.fit``, tested on Keras 3.16 and ``tf_keras`` 2.22.
 
 They change nothing outside the training step of a model that has been passed to ``hvd.fit``.
 """

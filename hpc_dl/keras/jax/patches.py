@@ -1,4 +1,4 @@
-"""Process-wide patches of JAX and of Keras' JAX backend, tested on JAX 0.10 and Keras 3.16."""
+"""Process-wide patches of JAX and of Keras' JAX backend, tested on JAX 0.12 and Keras 3.16."""
 
 import atexit
 import ctypes
