@@ -12,6 +12,9 @@ _OUT_OF_MEMORY = re.compile(
 )
 _SIZES = re.compile(r"Tried to allocate (\S+ \w+)\. GPU \d+ has a total capacity of (\S+ \w+)")
 _SHARED = re.compile(r"Duplicate GPU detected|Multiple Ranks are using the same GPU")
+_BOUND = re.compile(r"Expected tensor on (cuda:\d+) but found tensor on (cuda:\d+)")
+#: torch 2.16 drops NCCL's own explanation of this error.
+_REFUSED = "Failed to initialize NCCL communicator: invalid usage"
 _BUSY = "is/are busy or unavailable"
 _MISSING = re.compile(r"invalid device ordinal|device_id \S+ is out of range")
 _NCCL_MISSING = re.compile(r"Cuda failure[^\n]*invalid device ordinal")
@@ -49,7 +52,14 @@ def explain_gpu_error(message: str) -> str:
             f"the GPU is out of memory{detail}; use a smaller batch with gradient accumulation, "
             "bf16 autocast, activation checkpointing or sharding"
         )
-    if not (_SHARED.search(message) or _BUSY in message or _MISSING.search(message)):
+    if bound := _BOUND.search(message):  # NCCL's process groups have one GPU since torch 2.16.
+        return late_mask() or (
+            f"a collective got a tensor on {bound[2]}, but its process group is bound to "
+            f"{bound[1]}; call torch.cuda.set_device(LOCAL_RANK) first and use only that device, "
+            "or pass the rank's GPU to init_process_group(device_id=...)"
+        )
+    is_shared = _SHARED.search(message) or _BUSY in message or _REFUSED in message
+    if not (is_shared or _MISSING.search(message)):
         return ""
     if late := late_mask():
         return late
@@ -71,6 +81,8 @@ def explain_gpu_error(message: str) -> str:
     cause = "two ranks use the same GPU"
     if _BUSY in message:
         cause = "the GPU is unavailable, usually because another rank or process has it exclusively"
+    elif _REFUSED in message:
+        cause = "NCCL has refused to connect, usually because two ranks use the same GPU"
     if local_size and 0 < gpus < local_size:
         return (
             f"{cause}: the node runs {local_size} ranks, and this one sees {gpus} GPU(s); start at "

@@ -5,6 +5,7 @@ import os
 import re
 import sys
 
+import mock_gpus
 import pytest
 from fake_slurm import Job
 
@@ -213,7 +214,8 @@ def test_a_rank_that_has_used_its_gpu_attaches_itself(tmp_path, hpc_dl):
     assert re.search("the job hung: .*all_reduce #27 .*; restarting", output)
 
 
-ON_GPU_0 = CONNECT.replace("set_device(rank)", "set_device(0)")
+BESIDE_THE_GROUP = CONNECT.replace("set_device(rank)", "set_device(0)")
+ON_GPU_0 = BESIDE_THE_GROUP.replace('"nccl"', '"nccl", device_id=0')
 LATE_MASK = "torch.cuda.is_available(); os.environ['CUDA_VISIBLE_DEVICES'] = str(rank)\n"
 HOROVOD = "import hpc_dl.torch as hvd; hvd.init(); hvd.allreduce(torch.ones(2, device='cuda:0'))"
 SHARED, ONE_GPU = {"MOCK_GPU_EXCLUSIVE": "0"}, {"MOCK_GPU_COUNT": "1"}
@@ -241,6 +243,14 @@ def test_bad_input_gets_its_cause_and_remedy_in_one_line(launch, case):
     output = launch(START + script, fails=True, **variables)
     assert re.search(rf"rank \d failed.*{line}", output)
     assert "restarting" not in output
+
+
+@SLOW
+def test_a_tensor_on_another_gpu_than_its_process_group_is_explained(launch):
+    output = launch(START + BESIDE_THE_GROUP, fails=True, **SHARED)
+    assert re.search(r"rank 1 failed.*on cuda:0.*bound to cuda:1.*set_device", output)
+    assert "restarting" not in output
+    assert mock_gpus.take_stray_contexts()  # torch has connected on the GPU of the local rank.
 
 
 @SLOW

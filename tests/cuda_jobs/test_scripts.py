@@ -168,8 +168,9 @@ class Stream(torch.utils.data.IterableDataset):
     def state_dict(self): return {"random": (1, 2), "tensor": torch.ones(1)}
     def load_state_dict(self, state): pass
 def pinning(samples): return torch.stack(samples).pin_memory()
+workers = {"num_workers": 1, "multiprocessing_context": "fork"}
 for dataset in (Noisy(), Stream()):
-    for options in ({"pin_memory": True, "num_workers": 1}, {"collate_fn": pinning}):
+    for options in ({"pin_memory": True, **workers}, {"collate_fn": pinning}):
         loader = hvd.DataLoader(dataset, 2, **options)
         for batch in loader:
             assert batch.is_pinned(), options

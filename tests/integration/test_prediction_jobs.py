@@ -32,7 +32,8 @@ with Checkpointer("checkpoints") if event == "earlier signal" else contextlib.nu
     if event == "earlier signal":
         os.kill(os.getpid(), signal.SIGUSR1)
     if event != "alone" or hvd.rank() == 0:
-        hvd.predict(square, range(401), 4, num_workers=1, to="squares")
+        workers = {"num_workers": 1, "multiprocessing_context": "fork"}
+        hvd.predict(square, range(401), 4, to="squares", **workers)
 """
 
 
