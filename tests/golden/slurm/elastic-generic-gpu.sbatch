@@ -54,21 +54,16 @@ touch "$run/slurm/excluded"
 mapfile -t chosen < <(scontrol show hostnames "$SLURM_JOB_NODELIST" | grep -vxFf "$run/slurm/excluded" | head -n 2)
 ((${#chosen[@]} >= 2)) || { echo "requeue too few of its nodes are left" >"$HPC_DL_OUTCOME"; exit 1; }
 ranks=$((${#chosen[@]} * 4))
-# If this node fails, Slurm keeps the job but the supervisor is gone, so a watchdog on another node requeues it.
-while :; do
-    other=$(scontrol show hostnames "$(scontrol --oneliner show job "$SLURM_JOB_ID" | sed -n "s/^JobId=$SLURM_JOB_ID .* NodeList=\([^ ]*\).*/\1/p")" | grep -vxF "$SLURMD_NODENAME" | shuf -n 1)
-    # shellcheck disable=SC2016
+# shellcheck disable=SC2016  # If this node fails, Slurm keeps the job but the supervisor is gone, so a watchdog on another node requeues it.
+while other=$(scontrol show hostnames "$(scontrol --oneliner show job "$SLURM_JOB_ID" | sed -n "s/^JobId=$SLURM_JOB_ID .* NodeList=\([^ ]*\).*/\1/p")" | grep -vxF "$SLURMD_NODENAME" | shuf -n 1) || true; do
     [[ -z $other ]] || env -u SLURM_GPUS srun --nodes=1 --ntasks=1 --nodelist="$other" --mpi=none --immediate=60 bash -c '
         while sleep 15; do
-            job=$(scontrol --oneliner show job "$SLURM_JOB_ID" | grep "^JobId=$SLURM_JOB_ID .* JobState=RUNNING ") || continue
-            left=${job##* NodeList=} id=$SLURM_JOB_ID
+            job=$(scontrol --oneliner show job "$SLURM_JOB_ID" | grep "^JobId=$SLURM_JOB_ID .* JobState=RUNNING ") && left=${job##* NodeList=} || continue
             scontrol show hostnames "${left%% *}" | grep -qxF "$0" && continue
-            [[ $job =~ ArrayJobId=([0-9]+)\ ArrayTaskId=([0-9]+) ]] && id=${BASH_REMATCH[1]}_${BASH_REMATCH[2]}
+            [[ $job =~ ArrayJobId=([0-9]+)\ ArrayTaskId=([0-9]+) ]] && id=${BASH_REMATCH[1]}_${BASH_REMATCH[2]} || id=$SLURM_JOB_ID
             if [[ $job == *" Requeue=0 "* ]]; then scancel "$id"; else scontrol requeue "$id"; fi
-        done' "$SLURMD_NODENAME"
-    sleep 15
-done &>/dev/null & guard=$!
-trap 'kill "$guard" 2>/dev/null' EXIT
+        done' "$SLURMD_NODENAME"; sleep 15
+done &>/dev/null & guard=$!; trap 'kill "$guard" 2>/dev/null' EXIT
 
 launch=(srun --mpi=pmix --kill-on-bad-exit=1 --wait=0 --cpus-per-task=8 --gpu-bind=none)
 launch+=(--nodes="${#chosen[@]}" --nodelist="$(IFS=,; echo "${chosen[*]}")" --ntasks="$ranks")
