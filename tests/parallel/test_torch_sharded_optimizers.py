@@ -360,24 +360,26 @@ def test_only_the_updates_of_torch_are_sharded_by_rows():
 
 
 @pytest.mark.parametrize("shard", [None, "optimizer"])
-def test_changing_the_local_gradients_of_a_short_step_warns_once(shard):
+def test_the_gradients_of_a_short_step_may_be_changed_only_after_synchronize(shard):
     """Scaling them is correct, and cannot be told from clipping, which is not."""
     nets = [model("cpu"), model("cpu")]
     short = make_optimizer(Custom, nets[0], shard=shard, backward_passes_per_step=3)
     full = make_optimizer(Custom, nets[1])
-    for step in range(2):
-        for net in nets:
-            net.zero_grad()
-            loss_of(net, step).backward()
-            for p in net.parameters():
-                p.grad.mul_(3)
-        full.step()
-        if step:
-            short.step()  # Another warning would be an error.
-        else:
-            with pytest.warns(UserWarning, match=r"only 1 of 3 backward passes.*synchronize\(\)"):
-                short.step()
+    for net, optimizer in zip(nets, (short, full), strict=True):
+        loss_of(net, 0).backward()
+        optimizer.synchronize()
+        for p in net.parameters():
+            p.grad.mul_(3)
+        with optimizer.skip_synchronize():
+            optimizer.step()
     torch.testing.assert_close(*(net.state_dict() for net in nets), rtol=0, atol=1e-10)
+
+    short.zero_grad()
+    loss_of(nets[0], 1).backward()
+    for p in nets[0].parameters():
+        p.grad.mul_(3)
+    with pytest.raises(HpcDlError, match=r"only 1 of 3 backward passes.*synchronize\(\)"):
+        short.step()
 
 
 def test_a_grad_scaler_unscales_a_short_step(device):

@@ -406,6 +406,14 @@ class HpcDlProcessGroup(dist.ProcessGroup):
         """Receive a tensor from one rank."""
         return self._torch.recv(*arguments, **named)
 
+    def recv_anysource(self, *arguments: Any, **named: Any) -> Any:
+        """Receive a tensor from any rank."""
+        return self._torch.recv_anysource(*arguments, **named)
+
+    def _end_coalescing(self, *arguments: Any, **named: Any) -> Any:
+        """Issue a batch of calls, for which NCCL may first wait for its peers."""
+        return self._torch._end_coalescing(*arguments, **named)
+
     # The names in torch up to 2.12.
     alltoall_base = all_to_all_single
     _allgather_base = all_gather_single

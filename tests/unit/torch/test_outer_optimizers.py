@@ -23,6 +23,7 @@ from hpc_dl.strategies.diloco import divide_into_fragments
 from hpc_dl.strategies.local_sgd import LocalSgd
 from hpc_dl.strategies.periodic import Periodic
 from hpc_dl.sync.step_monitor import monitor_of
+from hpc_dl.torch.parameters import keeping_state_dtypes
 from hpc_dl.world import current
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]
@@ -280,7 +281,8 @@ def test_the_global_state_never_stays_in_the_inner_optimizer(strategy, wraps_fir
         first = wrap(first, "diloco:every=4")
         train(nets[0], first, range(6), rank)
         second = wrap(second, strategy) if wraps_first else second
-        second.load_state_dict(copy.deepcopy(first.state_dict()))
+        with keeping_state_dtypes():  # The global weights have the widest dtype of the parameters.
+            second.load_state_dict(copy.deepcopy(first.state_dict()))
         second = second if wraps_first else wrap(second, strategy)
         assert [set(entry) for entry in second.state.values()] == [{"momentum_buffer"}] * 6
         if strategy != "allreduce":

@@ -11,11 +11,16 @@ from hpc_dl.torch.backend.process_group import HpcDlProcessGroup
 pytestmark = pytest.mark.system
 
 
-HEADER = Path(torch.__file__).parent / "include/torch/csrc/distributed/c10d/PyProcessGroup.hpp"
+HEADERS = Path(torch.__file__).parent / "include/torch/csrc/distributed/c10d"
+#: The methods that torch.distributed calls under another name than they have in C++.
+IN_PYTHON = {"recvAnysource": "recv_anysource", "endCoalescing": "_end_coalescing"}
 
 
 def test_each_collective_that_torch_looks_for_in_python_is_there() -> None:
     """The hang is too rare to wait for, so torch's header tells which they are."""
-    names = set(re.findall(r"intrusive_ptr<Work> (\w+)\(", HEADER.read_text()))
+    (header,) = HEADERS.rglob("PyProcessGroup.hpp")
+    found = re.findall(r"intrusive_ptr<Work> (\w+)\(", header.read_text())
+    # Our backend cannot be reconfigured, so that call raises at once.
+    names = {IN_PYTHON.get(name, name) for name in found} - {"reconfigure"}
     assert {"barrier", "allreduce"} <= names
     assert not names - vars(HpcDlProcessGroup).keys()
