@@ -171,5 +171,8 @@ def anonymous_file(name: str) -> int:
     # Pythons that were built against an old glibc, as many of conda's are, lack memfd_create.
     with suppress(AttributeError, OSError):
         return os.memfd_create(name)
-    with tempfile.NamedTemporaryFile(prefix=name) as file:
-        return os.dup(file.fileno())
+    # tempfile's file objects are audited as writes to their directory, for which the code snapshot
+    # of 0.2.0 drops all copies below it.
+    descriptor, path = tempfile.mkstemp(prefix=name)
+    os.remove(path)
+    return descriptor

@@ -103,8 +103,8 @@ def _submitted_command(submitted: record.Record, index: str) -> list[str]:
 def _by_column(words: Sequence[str]) -> dict[str, str]:
     """Divide a script's arguments by name.
 
-    >>> _by_column(["--lr", "0.1", "--amp", "model.depth=4", "--run-dir=a", "--tag", "a b"])
-    {'lr': '0.1', 'amp': 'yes', 'model.depth': '4', 'tag': 'a b'}
+    >>> _by_column(["--lr", "0.1", "model.depth=4", "--amp", "--run-dir=a", "--tag", "a b"])
+    {'lr': '0.1', 'model.depth': '4', 'amp': 'yes', 'tag': 'a b'}
     """
     columns: dict[str, str] = {}
     for name, value in by_name(words).items():

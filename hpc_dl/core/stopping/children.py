@@ -7,6 +7,9 @@ rank happens to be, and a ``Pool`` waits forever for the lost task.
 So the workers of loaders and pools outlive the signal, until the rank ends them or exits, and so do
 the compilers that ``torch.compile`` runs. Any other child dies of it: a program would pass an
 ignored signal on to its own children, which it could then no longer terminate.
+
+Ctrl-C reaches all children too, also outside Slurm. A forked worker has inherited the handlers of
+the rank's ``Checkpointer``, and any other worker gets handlers that do nothing.
 """
 
 import _thread
@@ -29,6 +32,8 @@ from hpc_dl.core.patching import patch
 log = logging.getLogger("hpc_dl")
 
 _SIGNALS = (signal.SIGTERM, signal.SIGUSR1)
+#: The signals that are blocked while a worker starts.
+_BLOCKED = (*_SIGNALS, signal.SIGHUP, signal.SIGINT, signal.SIGUSR2)
 #: The main functions of the workers of loaders and pools.
 _LOADER_WORKER = "torch.utils.data._utils.worker._worker_loop"
 _POOL_WORKERS = ("multiprocessing.pool.worker", "concurrent.futures.process._process_worker")
@@ -40,12 +45,21 @@ _POLL_INTERVAL = 0.05
 _worker_functions: set[str] = set()
 #: The ``Popen`` objects of this process's protected workers, by process ID.
 _protected: WeakValueDictionary[int, Any] = WeakValueDictionary()
+#: Returns the signals that workers must leave to this process; see `shield_workers`.
+_shielded: Callable[[], list[int]] | None = None
 
 
 def protect_children() -> None:
     """Protect the workers of the loaders and pools that this process starts from now on."""
     _worker_functions.update(_POOL_WORKERS)
     _protect_loaders()
+
+
+def shield_workers(handled: Callable[[], list[int]]) -> None:
+    """Let workers that are not forked ignore the signals that ``handled`` returns by then."""
+    global _shielded
+    _shielded = handled
+    _protect_workers.install()
 
 
 def protect_early_workers() -> None:
@@ -81,8 +95,11 @@ def _protect_workers(multiprocessing: Any) -> None:
         name = f"{getattr(target, '__module__', '')}.{getattr(target, '__name__', '')}"
         method = getattr(process, "_start_method", None) or multiprocessing.get_start_method()
         is_worker = name in _worker_functions
-        if is_worker:
-            process._target = partial(_run_worker, os.getpid(), target)
+        may_shield = method != "fork" and name in (_LOADER_WORKER, *_POOL_WORKERS)
+        ignored = _shielded() if _shielded and may_shield else []
+        if is_worker or ignored:
+            rank = os.getpid() if is_worker else None
+            process._target = partial(_run_worker, rank, ignored, target)
         elif method == "forkserver":  # It may start the server of later workers.
             process.hpc_dl_unblock = _Unblock()
         else:
@@ -94,7 +111,7 @@ def _protect_workers(multiprocessing: Any) -> None:
             resource_tracker.ensure_running()  # Starting it would unblock SIGTERM.
         # The inherited mask protects a spawned worker while it imports the script. A fork server
         # keeps it: if the server died, its workers would count as dead.
-        mask = signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, _BLOCKED)
         try:
             start(process)
             if is_worker:
@@ -224,15 +241,25 @@ class _Unblock:
     """An attribute that unblocks the stop signals in the process that receives it."""
 
     def __reduce__(self) -> tuple[object, ...]:
-        return signal.pthread_sigmask, (signal.SIG_UNBLOCK, _SIGNALS)
+        return signal.pthread_sigmask, (signal.SIG_UNBLOCK, _BLOCKED)
 
 
-def _run_worker(rank: int, target: Callable[..., object], /, *arguments: Any, **kw: Any) -> None:
-    """Run the main function of a worker of the process ``rank``."""
-    protect_children()  # A spawned worker has not inherited the patches.
-    for number in _SIGNALS:
-        signal.signal(number, _Outlive(rank))
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, _SIGNALS)
+def _run_worker(
+    rank: int | None,
+    ignored: list[int],
+    target: Callable[..., object],
+    /,
+    *arguments: Any,
+    **kw: Any,
+) -> None:
+    """Run the main function of a worker, which outlives Slurm's signals if it is given its rank."""
+    for number in ignored:
+        signal.signal(number, lambda *_: None)  # Its programs would inherit SIG_IGN.
+    if rank is not None:
+        protect_children()  # A spawned worker has not inherited the patches.
+        for number in _SIGNALS:
+            signal.signal(number, _Outlive(rank))
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, _BLOCKED)
     target(*arguments, **kw)
 
 

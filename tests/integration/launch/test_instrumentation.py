@@ -32,8 +32,9 @@ class Net(torch.nn.Module):
     def forward(self, x):
         torch.save(x, "scripted.pt")
         return x
-torch.jit.script(Net()).save("module.pt")
-torch.load("module.pt", weights_only=False)  # It warns about the caller's line.
+if hasattr(torch.jit, "script"):  # torch 2.16 has removed TorchScript.
+    torch.jit.script(Net()).save("module.pt")
+    torch.load("module.pt", weights_only=False)  # It warns about the caller's line.
 
 class Noisy:
     def __reduce__(self):
