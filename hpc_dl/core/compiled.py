@@ -37,6 +37,8 @@ def _numba() -> Any:
     """Return the numba module, or the error that importing it raised."""
     try:
         return importlib.import_module("numba")
+    except RuntimeError as error:  # SciPy cannot be imported once the main thread has ended.
+        return ImportError(str(error))
     except ImportError as error:
         return error
 

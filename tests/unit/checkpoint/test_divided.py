@@ -202,7 +202,7 @@ def test_any_box_is_read_from_the_parts_that_have_it(
     tmp_path_factory: pytest.TempPathFactory, data: st.DataObject, shape: list[int]
 ) -> None:
     whole = np.arange(np.prod(shape), dtype=np.int16).reshape(shape)
-    cut = data.draw(st.integers(0, len(shape) - 1), "axis")
+    cut = data.draw(st.integers(0, len(shape) - 1), label="axis")
     parts = np.array_split(whole, 3, cut)
     begins = np.cumsum([0, *(part.shape[cut] for part in parts)])
     shards = [
@@ -212,10 +212,12 @@ def test_any_box_is_read_from_the_parts_that_have_it(
     # Two ranks have the first part.
     files = save_states(tmp_path_factory.mktemp("run"), [{"x": x} for x in (shards[0], *shards)])
     _, tensor = files.tensors()["x",]
-    box = [sorted(data.draw(st.tuples(*[st.integers(0, n)] * 2), "box")) for n in shape]
+    box = [sorted(data.draw(st.tuples(*[st.integers(0, n)] * 2), label="box")) for n in shape]
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(stored, "SHORT_SPAN_BYTES", data.draw(st.sampled_from([0, 9, 99]), "short"))
-        patch.setattr(stored, "SPAN_BYTES", data.draw(st.sampled_from([8, 99]), "long"))
+        patch.setattr(
+            stored, "SHORT_SPAN_BYTES", data.draw(st.sampled_from([0, 9, 99]), label="short")
+        )
+        patch.setattr(stored, "SPAN_BYTES", data.draw(st.sampled_from([8, 99]), label="long"))
         found = tensor.read([low for low, _ in box], [high - low for low, high in box])
     np.testing.assert_array_equal(found, whole[tuple(slice(*edges) for edges in box)])
 

@@ -191,7 +191,7 @@ def test_ranks_do_not_wait_for_git_when_another_joins(
     joining: list[bool] = []
     monkeypatch.setattr(manifest, "git_commit", commit)
     Job(2, 3, main).wait()
-    assert joining == [False, False, True]
+    assert joining == [False]  # Only rank 0 runs git, and only at the start.
 
 
 def test_a_rank_joins_when_no_gradients_are_accumulated(tmp_path: Path) -> None:

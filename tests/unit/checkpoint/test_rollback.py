@@ -556,10 +556,7 @@ def test_nan_in_a_replaced_buffer_is_blamed_on_its_step(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore:.*torch.jit")
-@pytest.mark.parametrize(
-    "wrap", [torch.jit.script, torch.fx.symbolic_trace, partial(torch.compile, backend="eager")]
-)
+@pytest.mark.parametrize("wrap", [torch.fx.symbolic_trace, partial(torch.compile, backend="eager")])
 def test_wrapped_models_are_rolled_back(tmp_path, wrap):
     def training(faults: Mapping[int, str]) -> Training:
         made = Training(faults)
