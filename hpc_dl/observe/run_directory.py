@@ -2,6 +2,7 @@
 
 import itertools
 import os
+import stat
 import tempfile
 from datetime import datetime
 from functools import partial
@@ -61,16 +62,35 @@ def _make_new(job: str) -> Path:
 
 def _make_given(folder: Path, resume: bool) -> Path:
     try:
-        retry(partial(folder.mkdir, parents=True, exist_ok=True), folder)
+        retry(partial(_make_directory, folder), folder)
     except OSError as error:
         raise OptionError(_mkdir_error(folder, error)) from error
     for name in () if resume else (METRICS, SUMMARY):
-        if retry((folder / name).exists, folder):
+        if retry(partial(_mode, folder / name), folder):
             raise OptionError(
                 f"the run directory {folder} holds the {name} of an earlier run; pass a different "
                 "--run-dir, or move this directory away"
             )
     return folder
+
+
+def _make_directory(folder: Path) -> None:
+    try:
+        folder.mkdir(parents=True)
+    except FileExistsError:
+        if not stat.S_ISDIR(_mode(folder)):
+            raise
+
+
+def _mode(path: Path) -> int:
+    """Return a file's mode, or 0 if it is missing.
+
+    Since Python 3.14, ``Path.exists`` and ``is_dir`` hide the errors that must be retried.
+    """
+    try:
+        return path.stat().st_mode
+    except FileNotFoundError:
+        return 0
 
 
 def _mkdir_error(folder: Path, error: OSError) -> str:
