@@ -297,8 +297,9 @@ class ReportRecorder:
         summary = self.folder / SUMMARY
         is_complete = False
         with suppress(OSError, ValueError, TypeError), without_waiting():
-            if is_complete := retry(summary.exists, summary):
-                self._former_summary = parse_object(summary.read_bytes())
+            retry(summary.stat, summary)  # `exists` would hide the errors to retry.
+            is_complete = True
+            self._former_summary = parse_object(summary.read_bytes())
         past = self._look_back(names, step, epoch, is_complete, is_first=True)
         step = past.step
         if past.own_step is not None:
