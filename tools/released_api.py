@@ -9,6 +9,7 @@ members and parameters, the commands and flags of ``hpc-dl`` and of the jobs, an
 variables.
 """
 
+import enum
 import importlib
 import inspect
 import json
@@ -98,7 +99,7 @@ def _members(cls):
     """Return the public members that our classes define, with their parameters if callable."""
     found = {}
     for base in filter(_is_ours, reversed(cls.__mro__)):
-        for name in [*vars(base).get("__annotations__", ()), *vars(base)]:
+        for name in [*inspect.get_annotations(base), *vars(base)]:
             # The cases of the conformance suites are for pytest to find, not for programs to call.
             if not name.startswith(("_", "test_")) or name in SPECIAL:
                 member = getattr(cls, name, None)
@@ -202,6 +203,8 @@ def lost_names(released):
         if not isinstance(new, dict):
             new = {"": new}
         for member, before in old.items():
+            if not member and isinstance(thing, enum.EnumType):
+                continue  # Its signature is Python's own, and differs between versions.
             label = f"{key}.{member}".rstrip(".")
             if member not in new:
                 if not hasattr(thing, member):

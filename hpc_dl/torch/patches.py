@@ -130,6 +130,8 @@ def _lower_in_order(operator: Any, lowering: Any) -> None:
 
     def lower(*arguments: Any, **options: Any) -> Any:
         graph = lowering.V.graph
+        if not hasattr(graph, "additional_star_deps"):  # torch 2.16 keeps the order itself.
+            return call(*arguments, **options)
         previous, known = list(graph.effectful_ops.values()), len(graph.operations)
         result = call(*arguments, **options)
         for operation in graph.operations[known:]:
