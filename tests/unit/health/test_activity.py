@@ -1,5 +1,6 @@
 """What counts as progress while a rank's counters stand still."""
 
+import _thread
 import itertools
 import os
 import subprocess
@@ -133,17 +134,19 @@ def test_descendants_include_grandchildren() -> None:
 
 def test_the_traffic_of_horovods_threads_is_no_work() -> None:
     is_done = threading.Event()
+    has_ended = threading.Event()
 
     def negotiate() -> None:
         with open(os.devnull, "wb", 0) as link:
             while not is_done.wait(0.001):
                 link.write(bytes(1 << 20))
+        has_ended.set()
 
     class HorovodBasics:
         def init(self) -> None:
-            thread.start()
+            # Like a native thread, and unlike a `threading.Thread`, it keeps the inherited name.
+            _thread.start_new_thread(negotiate, ())
 
-    thread = threading.Thread(target=negotiate)
     name = processes.read_proc("thread-self/comm")
     instrumentation._name_horovod_threads.apply(SimpleNamespace(HorovodBasics=HorovodBasics))
     HorovodBasics().init()
@@ -156,7 +159,7 @@ def test_the_traffic_of_horovods_threads_is_no_work() -> None:
         assert take_sample(os.getpid(), None).process.written < before + (100 << 20)
     finally:
         is_done.set()
-        thread.join()
+        assert has_ended.wait(60)
 
 
 def test_serving_the_polls_of_waiting_ranks_is_no_work() -> None:

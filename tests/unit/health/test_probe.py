@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from hpc_dl.health.probe import Probe
+from hpc_dl.health.probe import GpuWait, Probe
 
 pytestmark = pytest.mark.system
 
@@ -24,6 +24,8 @@ def probe():
     probe._main, probe._process = threading.get_ident(), os.getpid()
     probe._main_clock = time.pthread_getcpuclockid(probe._main)
     probe._position, probe._was_waiting = 0, False
+    probe._gpu = GpuWait(0.0)
+    probe._allocations = {}
     return probe
 
 
@@ -46,7 +48,7 @@ def test_a_sampled_call_frees_its_tensors_without_the_garbage_collector(probe, l
     ("look", "query", "answer"),
     [
         (Probe._sample_main_thread, "processes.usage", (0, 0)),
-        (Probe._sample_main_thread, "_accelerator", (False, 0)),
+        (Probe._sample_main_thread, "_accelerator", (None, {})),
         (Probe._sample_main_thread, "collectives.own_call", None),
         (Probe._details, "collectives.pending_call", None),
     ],
