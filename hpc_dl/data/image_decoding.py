@@ -128,7 +128,7 @@ def _to_rgb(image: "Image.Image") -> "Image.Image":
 
     if image.mode in ("I", "F") or image.mode.startswith("I;16"):
         return Image.fromarray(_scale_grey(np.asarray(image), image.format)).convert("RGB")
-    if "transparency" in image.info or image.getbands()[-1] in ("A", "a"):
+    if image.has_transparency_data:
         background = Image.new("RGBA", image.size, "white")
         return Image.alpha_composite(background, image.convert("RGBA")).convert("RGB")
     return image.convert("RGB")
