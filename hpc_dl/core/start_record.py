@@ -15,7 +15,7 @@ import re
 import time
 from contextlib import suppress
 from pathlib import Path
-from typing import List, Optional, Tuple
+from typing import Any, List, Optional, Tuple
 
 from hpc_dl.core.json_lines import append_line, parse_fields, read_log
 from hpc_dl.core.old_marks import write_marks
@@ -26,7 +26,21 @@ _OPENING = (BEGAN, CONTINUED)
 _FIRST_FILE = f"0.{BEGAN}.{SUPERVISOR}.jsonl"
 _NONE = type(None)
 #: The types of an event's fields.
-_TYPES = (str, str, str, str, (int, _NONE), int, str, int, str, int, (float, _NONE), tuple, float)
+_TYPES: Tuple[Any, ...] = (
+    str,
+    str,
+    str,
+    str,
+    (int, _NONE),
+    int,
+    str,
+    int,
+    str,
+    int,
+    (float, _NONE),
+    tuple,
+    float,
+)
 
 
 def create(folder: Path) -> None:

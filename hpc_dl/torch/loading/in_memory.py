@@ -99,7 +99,7 @@ def _select(tensor: torch.Tensor, index: torch.Tensor, is_shared: bool) -> torch
     shape = index.shape[0], *tensor.shape[1:]
     size = shape[0] * tensor.nbytes // tensor.shape[0]
     if is_shared:
-        storage = torch.UntypedStorage._new_shared(size)  # type: ignore[no-untyped-call]
+        storage = torch.UntypedStorage._new_shared(size)
     elif size >= _LARGE_BYTES:
         # malloc often returns a large batch to the kernel. With torch's small pages, faulting the
         # next one in would take several times as long as filling it.
@@ -108,4 +108,5 @@ def _select(tensor: torch.Tensor, index: torch.Tensor, is_shared: bool) -> torch
         storage = torch.from_numpy(memory[start : start + size]).untyped_storage()
     else:
         return torch.index_select(tensor, 0, index)
-    return torch.index_select(tensor, 0, index, out=tensor.new_empty(0).set_(storage, 0, shape))
+    out = tensor.new_empty(0).set_(storage, 0, shape)  # type: ignore[call-overload]
+    return torch.index_select(tensor, 0, index, out=out)

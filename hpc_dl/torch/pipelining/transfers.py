@@ -101,7 +101,7 @@ class _Received(torch.autograd.Function):
 
 def token_of(x: torch.Tensor, gradients: Gradients, index: int) -> torch.Tensor:
     """Return a zero whose backward pass gives ``x`` the gradient ``gradients[index]``."""
-    token: torch.Tensor = _Sent.apply(x, gradients, index)  # type: ignore[no-untyped-call]
+    token: torch.Tensor = _Sent.apply(x, gradients, index)
     return token
 
 
@@ -182,7 +182,7 @@ class Transfers:
         if self._is_local(stage - 1):
             del self._gradients[key]
         if wanted := [i for i, spec in enumerate(specs) if spec.requires_grad]:
-            tensors = _Received.apply(token, tensors, gradients, wanted)  # type: ignore[no-untyped-call]
+            tensors = _Received.apply(token, tensors, gradients, wanted)
         return StageMessage(tensors, note)
 
     def wait(self, stage: int, number: int) -> None:
