@@ -94,6 +94,10 @@ def find_tensorflow() -> Framework | None:
         return None
     text = _read_text(folder / "python" / "platform" / "build_info.py")
     found = re.search(r"['\"]cuda_version['\"]\s*[:,]\s*['\"]([\d.]+)['\"]", text)
+    if found is None and re.search(r"is_cuda_build\W+True", text):
+        # TensorFlow 2.22 names the version only in the metadata of its wheel.
+        metadata = _read_text(folder.parent / f"tensorflow-{version}.dist-info" / "METADATA")
+        found = re.search(r"NVIDIA CUDA :: (\d+)", metadata)
     rocm = re.search(r"['\"]is_rocm_build['\"]\s*[:,]\s*True", text)
     return Framework("tensorflow", version, found[1] if found else None, "build" if rocm else None)
 

@@ -14,6 +14,7 @@ from hpc_dl.comm.torch import devices as torch_devices
 from hpc_dl.core.framework_variables import VISIBLE_DEVICES
 from hpc_dl.errors import LaunchError
 from hpc_dl.health.devices import find_gpus
+from hpc_dl.horovod_build import toolchain
 from hpc_dl.preflight import bandwidth
 
 pytestmark = pytest.mark.system
@@ -118,3 +119,22 @@ def test_tiles_without_a_uuid_differ_by_their_masks(monkeypatch):
         monkeypatch.setenv("ZE_AFFINITY_MASK", mask)
         identities.add(torch_devices._identity(torch.device("xpu", 0)))
     assert len(identities) == 2
+
+
+@pytest.mark.parametrize("is_cuda_build", [True, False])
+def test_the_cuda_version_of_tensorflow_2_22_is_found(is_cuda_build, tmp_path, monkeypatch):
+    """Its ``build_info`` names no version."""
+    files = {
+        "tensorflow/__init__.py": "",
+        "tensorflow/python/platform/build_info.py": f"[('is_cuda_build', {is_cuda_build})]",
+        "tensorflow-2.22.1.dist-info/METADATA": "Name: tensorflow\nVersion: 2.22.1\n"
+        "Classifier: Environment :: GPU :: NVIDIA CUDA :: 12\n",
+    }
+    for name, text in files.items():
+        (tmp_path / name).parent.mkdir(parents=True)
+        (tmp_path / name).write_text(text)
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.delitem(sys.modules, "tensorflow", raising=False)
+    assert cuda_builds.cuda_major("tensorflow") == (12 if is_cuda_build else None)
+    assert toolchain.find_tensorflow().cuda == ("12" if is_cuda_build else None)
+    assert ("CUDA 12" in cuda_builds.explain_unseen_gpus("tensorflow", "NVIDIA")) == is_cuda_build
