@@ -88,8 +88,8 @@ RUN_LIFE_FAULTS = (
     Fault(
         "workers die of a cancel",
         "hpc_dl/core/stopping/children.py",
-        "_protect_workers.install()",
-        "pass",
+        "_protect_workers.install()\n    _keep_handlers_in_loaders.install()",
+        "_keep_handlers_in_loaders.install()",
         "unit/launch/test_stop_requests.py",
     ),
 )
