@@ -166,6 +166,8 @@ def test_a_marked_job_cancels_itself_however_its_script_ends(tmp_path, template,
     job = Job(tmp_path)
     job.add_program("sleep", "exit 1")  # An elastic job then has no watchdog to wait for.
     ended = job.start(f'echo x >"$HPC_DL_RUN_DIR/slurm/ranks/cancel"; {end}', template)
-    assert ended.calls.endswith("scancel 7\n")
+    # The watchdog of an elastic job runs in the background, so its queries can come at any time.
+    actions = [call for call in ended.calls.splitlines() if " show " not in call]
+    assert actions[-1] == "scancel 7"
     assert "requeue" not in ended.calls
     assert ended.reason.endswith("; cancelled")
