@@ -310,13 +310,19 @@ def test_opening_takes_less_than_32_bytes_a_sample(
 
     before = first_batch(2)  # and all is imported
     before.advance(before.steps // 3)
-    for case in ((1, None), (3, before.state_dict())):
+
+    def peak_of(case: tuple[int, Any]) -> int:
         tracemalloc.start()
         try:
             first_batch(*case)
-            peak = tracemalloc.get_traced_memory()[1]
+            return tracemalloc.get_traced_memory()[1]
         finally:
             tracemalloc.stop()
+
+    for case in ((1, None), (3, before.state_dict())):
+        # tracemalloc sees the whole process, including other threads and the growth of the
+        # interpreter's own tables. Only the cost of opening recurs.
+        peak = min(peak_of(case), peak_of(case))
         assert 8 < peak / count < 32  # the index has 8
 
 
