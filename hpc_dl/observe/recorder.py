@@ -7,6 +7,7 @@ line per epoch for the bundled jobs, and `hpc_dl.observe.reporter` one per call 
 import logging
 import resource
 import sys
+from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, datetime
 from pathlib import Path
@@ -17,7 +18,7 @@ from hpc_dl.errors import DataError
 from hpc_dl.observe.metrics import MetricsWriter, StoredRecords, to_json, write_summary
 from hpc_dl.observe.run_directory import METRICS, SUMMARY
 from hpc_dl.observe.trackers import Trackers
-from hpc_dl.observe.write_queue import write_queue
+from hpc_dl.observe.write_queue import MAX_PENDING, write_queue
 
 log = logging.getLogger("hpc_dl")
 
@@ -32,6 +33,8 @@ class RunRecorder:
         self.trackers = Trackers(folder)
         self._metrics: MetricsWriter | None = None
         self._is_failing = False
+        self._unwritten = deque[Record](maxlen=MAX_PENDING)
+        """The newest records that disk errors have kept from the file."""
 
     def open(self) -> None:
         """Open the metrics file, and create it if necessary. Disk errors are only logged."""
@@ -43,7 +46,7 @@ class RunRecorder:
         Raises:
             DataError: The file cannot be read, or is too large.
         """
-        write_queue.flush()
+        self._flush()
         stored = StoredRecords(self.folder / METRICS)
         if stored.damage:
             log.warning("%s", stored.damage)
@@ -51,6 +54,7 @@ class RunRecorder:
 
     def keep(self, stored: StoredRecords, count: int, later: Sequence[Record]) -> None:
         """Keep the first ``count`` of the records that `read` has returned, and then ``later``."""
+        self._unwritten.clear()  # They may be of steps that are now repeated.
         self._change(lambda file: file.keep(stored, count, later), "it may repeat or lack records")
 
     def rewind(self, records: Sequence[Record], unchanged: int) -> None:
@@ -71,6 +75,23 @@ class RunRecorder:
                 cause = error.__cause__ or error
                 log.warning("%s: cannot be written (%s); %s", self.folder / METRICS, cause, effect)
 
+    def _append(self, *records: Record) -> None:
+        """Append records to the metrics file, after those that earlier errors have left."""
+        self._unwritten.extend(records)
+
+        def append(file: MetricsWriter) -> None:
+            while self._unwritten:
+                file.write(self._unwritten[0])
+                self._unwritten.popleft()
+
+        if self._unwritten:
+            self._change(append, f"the newest {MAX_PENDING:,} records are kept until it can")
+
+    def _flush(self) -> None:
+        """Wait for the queued records, and try again to write those that have failed."""
+        write_queue.flush()
+        self._append()
+
     def write(
         self, record: Record, after: Sequence[Record] | None = None, step: int | None = None
     ) -> None:
@@ -84,8 +105,7 @@ class RunRecorder:
             step: The step for the trackers, if it differs from the record's.
         """
         if after is None:
-            effect = "records are lost until it can"
-            write_queue.submit(lambda: self._change(lambda file: file.write(record), effect))
+            write_queue.submit(lambda: self._append(record))
         else:
             self._change(lambda file: file.write_after(after, record), "the next epoch tries again")
         self.trackers.write(to_json(record if step is None else {**record, "step": step}))
@@ -105,7 +125,10 @@ class RunRecorder:
 
     def close_metrics(self) -> None:
         """Sync and close the metrics file. Disk errors are only logged."""
-        write_queue.flush()
+        self._flush()
+        if lost := len(self._unwritten):
+            self._unwritten.clear()
+            log.warning("%s: its last %d records could not be written", self.folder / METRICS, lost)
         metrics, self._metrics = self._metrics, None
         if metrics is not None:
             try:

@@ -35,7 +35,11 @@ _KEPT = "metrics.jsonl has all records"
 
 
 class EndStatus(StrEnum):
-    """How a start of a run has ended, in MLflow's words."""
+    """How a start of a run has ended, in MLflow's words.
+
+    W&B gets exit code 1 for all but ``FINISHED``. If rank 0 leaves an elastic job, the status can
+    be wrong until the job ends.
+    """
 
     FINISHED = "FINISHED"
     FAILED = "FAILED"

@@ -2,7 +2,7 @@
 
 Each client runs in a child process of rank 0 (`hpc_dl.observe.tracker_process`), and writes into
 the run directory. Nothing is sent over the network unless a tracker's own environment variables
-request it.
+request it. A restart continues the tracker's run, whereas a copy of the directory begins a new one.
 """
 
 import importlib.util
@@ -29,7 +29,7 @@ log = logging.getLogger("hpc_dl")
 VARIABLE = TRACKERS
 #: Keys that give a record's position and are not metrics.
 _POSITION = ("epoch", "step", "seconds")
-#: The version that the extra `wandb` requires. A site's module may provide an older one.
+#: The first version that resumes an offline run. A site's module may provide an older one.
 _MIN_WANDB = (0, 31, 3)
 
 
@@ -106,12 +106,19 @@ class WeightsAndBiases:
         # When Slurm signals all processes, W&B's service ends, and the client would not replace it.
         with suppress(Exception, SystemExit):
             wandb.teardown()
+        mode = os.environ.get("WANDB_MODE", "offline")
+        version = tuple(map(int, re.findall(r"\d+", wandb.__version__)[:3]))
+        if mode == "offline" and version < _MIN_WANDB:
+            # With the ID of an earlier start, `wandb sync` would overwrite that start's metrics.
+            run_id = secrets.token_hex(4)
+        else:
+            run_id = _run_id(folder / "wandb.run", lambda: secrets.token_hex(4))
         self._run = wandb.init(
             project=os.environ.get("WANDB_PROJECT", "hpc_dl"),
             name=folder.name,
-            id=_run_id(folder / "wandb.run", lambda: secrets.token_hex(4)),
+            id=run_id,
             dir=folder,
-            mode=os.environ.get("WANDB_MODE", "offline"),
+            mode=mode,
             # Without this, each start overwrites the run's history, also in `wandb sync`.
             resume="allow",
         )
@@ -179,24 +186,6 @@ def check_trackers(names: str) -> tuple[str, ...]:
     return found
 
 
-def _warn_of_old_wandb() -> None:
-    """Warn if the client of W&B is too old to resume an offline run."""
-    from importlib import metadata
-
-    try:
-        version = metadata.version("wandb")
-    except metadata.PackageNotFoundError:
-        return
-    is_old = tuple(map(int, re.findall(r"\d+", version)[:3])) < _MIN_WANDB
-    if is_old and os.environ.get("WANDB_MODE", "offline") == "offline":
-        log.warning(
-            "wandb %s cannot resume an offline run, so `wandb sync` will overwrite the metrics "
-            "from before a restart; install wandb %s or newer, or set WANDB_MODE=online",
-            version,
-            ".".join(map(str, _MIN_WANDB)),
-        )
-
-
 class Trackers:
     """The enabled trackers of a run. Only `close` waits for them, and no method raises."""
 
@@ -211,8 +200,6 @@ class Trackers:
         self._folder, self.names = folder.absolute(), check_trackers(given)
         """The names of the trackers whose processes have not failed."""
         self._processes: dict[str, TrackerProcess] = {}
-        if "wandb" in self.names:  # Here only rank 0 warns; every rank calls `check_trackers`.
-            _warn_of_old_wandb()
 
     def write(self, record: Mapping[str, Any]) -> None:
         """Log the numeric metrics of a ``metrics.jsonl`` record."""

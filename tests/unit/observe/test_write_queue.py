@@ -186,6 +186,22 @@ def test_a_full_disk_is_reported(reporter: Reporter, caplog: pytest.LogCaptureFi
     assert "metrics.jsonl: cannot be written" in record.getMessage()
 
 
+@pytest.mark.parametrize("later", [[], [4], [3, 4]], ids=["exit", "next report", "rollback"])
+def test_a_disk_that_was_full_gets_all_records(
+    reporter: Reporter, tmp_path: Path, later: list[int]
+) -> None:
+    full = OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+    with mock.patch("hpc_dl.observe.metrics._append", side_effect=full):
+        for step in (2, 3, 4) if len(later) > 1 else (2, 3):
+            reporter.report({"loss": 1.0}, step, show=False)
+        write_queue.flush()
+    assert steps_in(tmp_path) == [1]
+    for step in later:
+        reporter.report({"loss": 1.0}, step, show=False)
+    reporter.close(complete=False)
+    assert steps_in(tmp_path) == ([1, 2, 3, 4] if later else [1, 2, 3])
+
+
 @pytest.mark.parametrize("is_local", [False, True])
 def test_reports_precede_the_commit_of_a_checkpoint(
     reporter: Reporter, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_local: bool

@@ -8,6 +8,7 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 from click.testing import CliRunner
@@ -19,7 +20,7 @@ from hpc_dl.observe import progress as step_progress
 from hpc_dl.observe import reporter as report_recorder
 from hpc_dl.observe.heartbeat import read_heartbeats, read_run_position
 from hpc_dl.observe.reporter import Reporter
-from hpc_dl.observe.trackers import Trackers
+from hpc_dl.observe.trackers import Trackers, WeightsAndBiases
 from hpc_dl.observe.write_queue import write_queue
 
 
@@ -284,20 +285,18 @@ def test_a_missing_tracker_is_reported_before_the_first_step(
 
 
 @pytest.mark.parametrize(
-    ("version", "mode", "warns"),
-    [("0.9.7", "offline", True), ("0.31.3", "offline", False), ("0.22.0rc1", "online", False)],
+    ("version", "mode", "runs"),
+    [("0.9.7", "offline", 2), ("0.31.3", "offline", 1), ("0.22.0rc1", "online", 1)],
 )
-def test_a_wandb_that_cannot_resume_offline_is_named(
-    version: str, mode: str, warns: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_a_wandb_that_cannot_resume_offline_overwrites_no_start(
+    version: str, mode: str, runs: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    (tmp_path / "wandb.py").touch()
-    (tmp_path / "wandb.egg-info").write_text(f"Name: wandb\nVersion: {version}\n")
-    monkeypatch.syspath_prepend(tmp_path)
-    monkeypatch.setenv("WANDB_MODE", mode)
-    logged: list[object] = []
-    monkeypatch.setattr("hpc_dl.observe.trackers.log.warning", lambda *words: logged.extend(words))
-    assert Trackers(tmp_path, "wandb").names == ("wandb",)
-    assert (version in logged) == warns
+    wandb = mock.Mock(__version__=version)
+    monkeypatch.setitem(sys.modules, "wandb", wandb)
+    with mock.patch.dict("os.environ", WANDB_MODE=mode):
+        for _ in range(2):
+            WeightsAndBiases(tmp_path)
+    assert len({call.kwargs["id"] for call in wandb.init.call_args_list}) == runs
 
 
 def test_a_terminal_shows_a_bar(monkeypatch: pytest.MonkeyPatch) -> None:
