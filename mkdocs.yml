@@ -29,7 +29,6 @@ nav:
   - Run the job:
       - sbatch.md
       - submit.md
-      - mpirun.md
   - Watch the job:
       - monitoring.md
       - recovery.md
@@ -75,9 +74,6 @@ nav:
       - reference/slurm.md
       - repository/slurm/README.md
       - reference/snapshot.md
-      - reference/resuming.md
-      - contributing/detection.md
-      - reference/monitoring.md
       - reference/data-loader.md
       - reference/prediction.md
       - reference/keras-fit.md
@@ -93,7 +89,6 @@ nav:
       - repository/CONTRIBUTING.md
       - architecture.md
       - contributing/internals.md
-      - repository/hpc_dl/README.md
       - contributing/launching.md
       - contributing/process.md
       - contributing/formats.md

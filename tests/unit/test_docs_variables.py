@@ -10,7 +10,7 @@ pytestmark = pytest.mark.system
 
 ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "docs/reference/environment.md", ROOT / "docs/contributing/launching.md"]
-PAGES += [ROOT / "hpc_dl/README.md"]
+PAGES += [ROOT / "docs/contributing/internals.md"]
 
 
 def test_every_variable_is_in_the_table() -> None:

@@ -23,7 +23,7 @@ from hpc_dl.cli import main
 ROOT = Path(__file__).parents[3]
 PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").rglob("*.md"))]
 PAGES += sorted([*ROOT.glob("jobs/*.md"), *ROOT.glob("examples/*/README.md")])
-PAGES += [ROOT / folder / "README.md" for folder in ("benchmarks", "examples", "hpc_dl")]
+PAGES += [ROOT / folder / "README.md" for folder in ("benchmarks", "examples")]
 #: Seconds for a launch, in which some thirty scripts may run in turn beside other tests.
 TIMEOUT = 600
 
