@@ -8,7 +8,7 @@ The models are on GPUs if there are any; use ``--families horovod`` there.
 In each round, every peer in turn warms up and trains at least ten timed steps, so drift in the
 machine's speed affects all peers equally. Each turn is a new job, because a heap that an earlier
 turn has used hides page faults. hpc_dl has its defaults, DDP its fastest options, and Horovod
-several cycle times, with and without ``groups``.
+several cycle times, with and without ``groups``. All peers get the malloc settings of hpc_dl.
 
 ``alone`` is the plain optimizer without any reduction, which is the lower bound. ``small-layers``
 has 300 layers of 16 x 16, and measures the cost per parameter rather than per byte. The cost of the
@@ -187,8 +187,11 @@ def rank_main(options: argparse.Namespace) -> None:
     """Measure one turn on this rank; rank 0 writes the result."""
     from mpi4py import MPI
 
+    from hpc_dl.core.heap import keep_free_heap
+
     torch.set_num_threads(1)
     model = model_of(options.models)
+    keep_free_heap(sum(p.nbytes for p in model.parameters()))
     if torch.cuda.is_available():
         local_rank = MPI.COMM_WORLD.Split_type(MPI.COMM_TYPE_SHARED).rank
         torch.cuda.set_device(local_rank % torch.cuda.device_count())
