@@ -21,8 +21,8 @@ from hpc_dl.launch.slurm.supervised_run import supervise
     "--run-dir",
     type=click.Path(file_okay=False, path_type=Path),
     envvar=RUN_DIR,
-    help="The run directory, which all nodes must share and a requeue must not change. Default: "
-    "$HPC_DL_RUN_DIR, or runs/NAME-JOB.",
+    help="The run directory, which all nodes must share and a requeue must not change. A relative "
+    "path is resolved after the batch script's cd. Default: $HPC_DL_RUN_DIR, or runs/NAME-JOB.",
 )
 @click.option(
     "--hang-timeout",
@@ -84,8 +84,9 @@ def command(
       hpc-dl supervise --spare-nodes 1 srun python train.py
       hpc-dl supervise train.py
     """
-    if words[0].partition("=")[0].isidentifier() and "=" in words[0]:
-        raise OptionError(f"{words[0]} is not a command; export the variable in an earlier line")
+    name, equals, _ = words[0].partition("=")
+    if name.isidentifier() and equals:  # The value may be a secret.
+        raise OptionError(f"{name}=... is not a command; export {name} in an earlier line")
     check_timeout("--step-timeout", step_timeout)
     environ = dict(os.environ)
     if step_timeout or STEP_TIMEOUT in environ:

@@ -174,8 +174,10 @@ class Snapshot(manifest.Snapshot):
             state = ""
             if edit is not None:
                 # The backup must outlive the snapshot, which `resume --code current` replaces.
-                backup = f"{os.path.dirname(self.folder)}/replaced{path}.{manifest.checksum(edit)}"
+                backups = os.path.join(os.path.dirname(self.folder), "replaced")
+                backup = f"{backups}{path}.{manifest.checksum(edit)}"
                 if not manifest.stamp(backup):
+                    os.makedirs(backups, 0o700, exist_ok=True)  # The file may hold a secret.
                     manifest.store(backup, edit)
                     self.warn(
                         f"the job writes to {path}, which was edited after the submission; the "

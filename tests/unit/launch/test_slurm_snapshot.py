@@ -355,6 +355,9 @@ def test_an_edit_that_the_job_replaces_is_kept_outside_the_snapshot(project: Pat
     start()
     (kept,) = (project / "run/slurm/replaced").rglob("a.yaml*")
     assert (kept.read_text(), (project / "a.yaml").read_text()) == ("my edit", "job")
+    # The file may hold a secret, and the run directory follows the umask.
+    for folder in ("snapshot", "replaced"):
+        assert not (project / "run/slurm" / folder).stat().st_mode & 0o077, folder
 
 
 #: Looks at the directory `conf` in every common way.
