@@ -25,6 +25,7 @@ _MAX_FILES = 1000
 _LATE_SECONDS = 60.0
 #: Files that are always new, but hold no state of the script.
 _SYSTEM = ("/dev/", "/proc/", "/sys/")
+#: Our own files in the run directory. Importing their modules would load NumPy before the script.
 _OURS = (
     *("slurm/", "health/", "goodput/", "submit.", "restarts.", "position.json", "summary.json"),
     *("metrics.jsonl", "starts.jsonl", "step-times.jsonl", "measured_step.json", SAVES),
@@ -33,14 +34,15 @@ _OURS = (
 
 def watch_inputs(run: Path) -> None:
     """If the previous start counts as unsaved, record the first of its files that is read."""
+    unsaved = run / "slurm" / UNSAVED
     try:
-        judged = (run / "slurm" / UNSAVED).stat().st_mtime
-        lines = (run / "slurm" / HISTORY).read_text(errors="replace").splitlines()
-        starts = [float(line.split()[0]) for line in lines if " started on " in line]
-        began = max(start for start in starts if start <= judged + 0.5) - 0.5  # They are rounded.
-    except (OSError, ValueError):
+        judged = unsaved.stat().st_mtime
+        _, _, text = unsaved.read_text().splitlines()[-1].split()
+        began = float(text)
+    except (OSError, ValueError, IndexError):
         return
-    # The batch script may have copied the data anew, and this start writes files too.
+    # A later file is not the previous start's. The batch script may have copied it for this start,
+    # or this start has written it.
     ended = min(judged + _LATE_SECONDS, time.time())
     ignored = _ignored(run)
     is_done = False

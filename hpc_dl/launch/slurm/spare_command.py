@@ -12,13 +12,6 @@ from hpc_dl.launch.slurm import render, user_command
 from hpc_dl.launch.slurm.scontrol import call
 from hpc_dl.launch.slurm.spares import NODE_FILE, narrow_variables
 
-#: The short options of srun that take a value, and its long ones that do not take the next word.
-_SHORT_WITH_VALUE = "AbBcCdDeGiJLmMnNopqrStTwWx"
-_FLAGS = (
-    *("--exact", "--exclusive", "--kill-on-bad-exit", "--label", "--no-kill", "--overcommit"),
-    *("--overlap", "--preserve-env", "--quiet", "--unbuffered", "--verbose"),
-)
-_LONG_NAMES = {"N": "nodes", "n": "ntasks", "r": "relative", "w": "nodelist", "x": "exclude"}
 #: The number of nodes that torchrun, Accelerate or DeepSpeed waits for.
 _LAUNCHER_NODES = re.compile(r"""(--(?:nnodes?|num[_-]machines|num[_-]nodes))[=\s]+["']?(\d+)""")
 _NO_KILL = re.compile(r"#SBATCH[^#]*\s(?:--no-kill|-k)(?:\s|$)")
@@ -94,7 +87,7 @@ def _has_no_kill(script: str, environ: Mapping[str, str]) -> bool:
 
 def _check_command(words: Sequence[str], nodes: int, environ: Mapping[str, str]) -> None:
     """Refuse the words after ``srun`` unless they fit the number of working nodes."""
-    options, program = _split_options(words)
+    options, program = user_command.split_srun_options(words)
     only = f"the training has {plural(nodes, 'node')} without the spares"
     for name in ("nodelist", "nodefile", "exclude", "relative"):
         if name in options:
@@ -127,31 +120,6 @@ def _check_command(words: Sequence[str], nodes: int, environ: Mapping[str, str])
             f"the batch script exports WORLD_SIZE={job_tasks}, but {only}; export "
             f"WORLD_SIZE={per_node * nodes}"
         )
-
-
-def _split_options(words: Sequence[str]) -> tuple[dict[str, str], Sequence[str]]:
-    """Divide the words after ``srun`` into its options, by their long names, and the program.
-
-    >>> _split_options(["-lN2", "--ntasks", "4", "--label", "torchrun", "-n", "1"])
-    ({'nodes': '2', 'ntasks': '4', 'label': ''}, ['torchrun', '-n', '1'])
-    """
-    options = {}
-    rest = list(words)
-    while rest and rest[0].startswith("-"):
-        word = rest.pop(0)
-        if word.startswith("--"):
-            name, equals, value = word[2:].partition("=")
-            takes_next = not equals and word not in _FLAGS
-        elif short := re.fullmatch(rf"-[^{_SHORT_WITH_VALUE}]*([{_SHORT_WITH_VALUE}])(.*)", word):
-            name = _LONG_NAMES.get(short[1], short[1])
-            value = short[2]
-            takes_next = not value
-        else:
-            continue
-        if takes_next and rest and not rest[0].startswith("-"):
-            value = rest.pop(0)
-        options[name] = value
-    return options, rest
 
 
 def _number(text: str) -> int:

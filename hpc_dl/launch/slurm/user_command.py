@@ -4,12 +4,14 @@ import os
 import re
 import sys
 from collections.abc import Mapping, Sequence
+from itertools import takewhile
 from pathlib import Path
 from typing import get_args
 from urllib.parse import quote
 
 from hpc_dl.core.framework_variables import HASH_SEED
 from hpc_dl.core.launcher_env import RUN_DIR_OPTION
+from hpc_dl.errors import OptionError
 from hpc_dl.launch.driver.allocation import require_allocation
 from hpc_dl.launch.slurm.settings import Runtime
 
@@ -29,6 +31,13 @@ _LAUNCHERS = (
 #: The programs that enter a container, and the options with which srun does.
 _RUNTIMES = (*get_args(Runtime), "ch-run", "docker", "enroot", "podman", "sarus")
 _CONTAINER_OPTIONS = ("--container", "--environment")
+#: The short options of srun that take a value, and its long ones that do not take the next word.
+_SHORT_WITH_VALUE = "AbBcCdDeGiJLmMnNopqrStTwWx"
+_FLAGS = (
+    *("--exact", "--exclusive", "--kill-on-bad-exit", "--label", "--no-kill", "--overcommit"),
+    *("--overlap", "--preserve-env", "--quiet", "--unbuffered", "--verbose"),
+)
+_LONG_NAMES = {"N": "nodes", "n": "ntasks", "r": "relative", "w": "nodelist", "x": "exclude"}
 #: Starts Python again with these arguments, but without the worker if it lacks hpc_dl. A container
 #: may share no file with the host and have any Python 3, so this is passed to ``python -c``.
 _CHOOSE_WORKER = f"""\
@@ -156,6 +165,53 @@ def set_defaults(command: Sequence[str], environ: dict[str, str]) -> None:
     cores = environ.get("SLURM_CPUS_PER_TASK")
     if cores and WORKER in command:  # The ranks of torchrun share the cores of one task.
         environ.setdefault("OMP_NUM_THREADS", cores)
+
+
+def check_export(command: Sequence[str]) -> None:
+    """Refuse an srun that would start the worker without the job's variables.
+
+    The worker checks this too, but without ``PATH``, srun may not even find its Python.
+
+    Raises:
+        OptionError: srun has an ``--export`` without ``ALL``.
+    """
+    if WORKER not in command or may_lack_worker(command):
+        return
+    launcher = list(takewhile(lambda word: not is_python(word), command))
+    names = [os.path.basename(word) for word in launcher]
+    if "srun" not in names:
+        return
+    options, _ = split_srun_options(launcher[names.index("srun") + 1 :])
+    if "ALL" not in options.get("export", "ALL").upper().split(","):
+        raise OptionError(
+            "srun's --export hides the job's variables from the ranks, so they could not report to "
+            "the supervisor; remove that option, or write --export=ALL,NAME=VALUE"
+        )
+
+
+def split_srun_options(words: Sequence[str]) -> tuple[dict[str, str], Sequence[str]]:
+    """Divide the words after ``srun`` into its options, by their long names, and the program.
+
+    >>> split_srun_options(["-lN2", "--ntasks", "4", "--label", "torchrun", "-n", "1"])
+    ({'nodes': '2', 'ntasks': '4', 'label': ''}, ['torchrun', '-n', '1'])
+    """
+    options = {}
+    rest = list(words)
+    while rest and rest[0].startswith("-"):
+        word = rest.pop(0)
+        if word.startswith("--"):
+            name, equals, value = word[2:].partition("=")
+            takes_next = not equals and word not in _FLAGS
+        elif short := re.fullmatch(rf"-[^{_SHORT_WITH_VALUE}]*([{_SHORT_WITH_VALUE}])(.*)", word):
+            name = _LONG_NAMES.get(short[1], short[1])
+            value = short[2]
+            takes_next = not value
+        else:
+            continue
+        if takes_next and rest and not rest[0].startswith("-"):
+            value = rest.pop(0)
+        options[name] = value
+    return options, rest
 
 
 def inherited_binding(command: Sequence[str], environ: Mapping[str, str]) -> str:

@@ -101,6 +101,19 @@ def test_a_second_supervisor_ends_the_job(job: Job) -> None:
     assert "supervise bash SCRIPT" in ended.reason
 
 
+@pytest.mark.parametrize("code", [0, 3])
+def test_a_run_has_not_finished_if_its_next_command_is_refused(job: Job, code: int) -> None:
+    batch_job = BatchJob("7", 0, 0.0, 3600, True, "", None, False)
+    supervised_run._claim_start(job.run, batch_job)
+    supervise(job, f"exit {code}" if code else ranks("finished"))
+    assert record.outcome(job.run) == ("failed" if code else "finished")
+    with pytest.raises(OptionError, match="supervise bash SCRIPT"):
+        supervised_run._claim_start(job.run, batch_job)
+    ending = record.ending(job.run)
+    assert ending is not None
+    assert (ending.state, ending.code) == ("failed", code or 2)  # An earlier failure is the cause.
+
+
 def test_a_stop_is_not_finished_if_a_full_disk_has_emptied_its_events(job: Job) -> None:
     (job.folder / "a.py").write_text("from hpc_dl.errors import Interrupted\nraise Interrupted('')")
     variables = "HPC_DL_MONITOR=0 SLURM_PROCID=0 SLURM_STEP_ID=0 SLURM_STEP_NUM_TASKS=1"

@@ -12,9 +12,14 @@ from types import SimpleNamespace
 import pytest
 from fake_slurm import Job
 
+from hpc_dl.core import run_files
+from hpc_dl.health import ledger, records
 from hpc_dl.health.instrumentation import FileEvent
 from hpc_dl.launch.rank import progress
 from hpc_dl.launch.restarts import evidence
+from hpc_dl.launch.slurm import record
+from hpc_dl.observe import heartbeat, run_directory, step_times
+from hpc_dl.sync.auto import step_recorder
 
 
 @pytest.mark.parametrize("saves", [False, True])
@@ -118,10 +123,8 @@ def test_a_start_has_made_progress_if_the_next_reads_its_file(
     now = time.time()
     for path, seconds in {run / "slurm" / "unsaved": 300, tmp_path / name: age}.items():
         path.parent.mkdir(parents=True, exist_ok=True)
-        path.touch()
+        path.write_text(f"7 0 {now - 2000}\n7 1 {now - 1000}\n")
         os.utime(path, (now - seconds, now - seconds))
-    history = [f"{now - seconds:.0f} 7 0 started on n1\n" for seconds in (2000, 1000, 1)]
-    (run / "slurm" / "history").write_text("".join(history))
     found = evidence.Evidence(str(run))
     read = FileEvent("read", str(tmp_path / name))
     monkeypatch.setattr(progress, "watch_files", lambda observe: observe(read))
@@ -138,5 +141,16 @@ def test_such_a_start_does_not_count_towards_the_limit(tmp_path: Path) -> None:
     assert "let it exit with code 75" in job.start("exit 143").reason
     unsaved.write_text("7 0\n" * 4)
     reads = """echo '{"event": "reread"}' >>"$HPC_DL_RUN_DIR/saves.jsonl"; exit 143"""
+    before = time.time()
     assert job.start(reads).reason.endswith("; requeued")
-    assert unsaved.read_text() == "7 0\n"
+    *start, began = unsaved.read_text().split()
+    assert start == ["7", "0"]
+    assert before - 1 < float(began) <= unsaved.stat().st_mtime
+
+
+def test_none_of_our_records_counts_as_the_state_of_a_script() -> None:
+    """`progress` repeats these names, because it must not import their modules before a script."""
+    names = [heartbeat.POSITION, step_times.FILE, step_recorder.FILE, record.SUBMIT]
+    names += [run_directory.METRICS, run_directory.STARTS, run_directory.SUMMARY]
+    names += [f"{ledger.FOLDER}/0", f"{records.FOLDER}/0", run_files.RESTARTS]
+    assert [name for name in names if not name.startswith(progress._OURS)] == []

@@ -222,7 +222,7 @@ def test_a_save_is_no_progress_if_the_run_has_started_from_scratch(job: Job) -> 
     record = """echo '{"event": "from scratch", "text": "why"}' >>"$HPC_DL_RUN_DIR/saves.jsonl\""""
     job.answer("state", "JobState=RUNNING PreemptTime=2026-12-24T12:00:00")
     job.start(f"{record}; {ranks('saved')}")
-    assert (job.run / "slurm" / "unsaved").read_text() == "7 0\n"
+    assert (job.run / "slurm" / "unsaved").read_text().split()[:-1] == ["7", "0"]
     job.answer("state", "JobState=RUNNING")
     assert job.start(f"{record}; {ranks('saved')}").reason == "saved; not requeued, because why"
 

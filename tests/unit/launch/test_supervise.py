@@ -25,7 +25,7 @@ from hpc_dl.launch.slurm.batch_job import (
     find_warning,
     submits_on_signal,
 )
-from hpc_dl.launch.slurm.user_command import WORKER, set_defaults, with_worker
+from hpc_dl.launch.slurm.user_command import WORKER, check_export, set_defaults, with_worker
 
 ROOT = Path(__file__).parents[3]
 
@@ -63,6 +63,27 @@ def test_the_worker_is_inserted_once_before_the_script(command):
 )
 def test_a_program_that_is_not_a_rank_gets_no_worker(command):
     assert with_worker(shlex.split(command)) is None
+
+
+@pytest.mark.parametrize(
+    ("command", "is_refused"),
+    [
+        ("srun --export=NONE python train.py", True),
+        ("timeout 9h /usr/bin/srun -l --export PATH,TOKEN=hunter2 python3 -u train.py", True),
+        ("srun --export=ALL,SEED=1 python train.py", False),
+        ("srun --export=SEED=1,all python train.py", False),
+        ("srun --export=NONE --export=ALL python train.py", False),
+        ("srun --spread-job python -m train --export=onnx", False),
+        ("srun ./wrapper.sh --export=NONE python train.py", False),
+        ("srun --export=NONE bash -c 'source env.sh; python train.py'", False),
+    ],
+)
+def test_an_srun_that_hides_the_variables_from_the_worker_is_refused(command, is_refused):
+    """Without PATH, the rank would fail before the worker could say why."""
+    words = shlex.split(command)
+    with pytest.raises(OptionError, match="--export=ALL") if is_refused else nullcontext() as error:
+        check_export(with_worker(words) or words)
+    assert error is None or "hunter2" not in str(error.value)
 
 
 def test_defaults_yield_to_the_user():
@@ -138,21 +159,22 @@ def test_a_signal_is_refused_unless_the_shell_traps_it():
         ("trap 'sbatch --wrap \"rm -r tmp\"' TERM", False),
         ("trap 'sbatch archive.sh; sbatch job.sh' USR1", True),
         ("trap 'sbatch $0 archive.sh' USR1", True),
-        ("trap 'sbatch $SCRIPT lr.yaml' USR1", True),
+        ("trap 'sbatch $EXPORTED lr.yaml' USR1", True),
+        ("trap 'sbatch ../tools/not-yet-written.sh' TERM", False),
+        ("trap 'sbatch $(dirname $0)/archive.sh' TERM", None),
+        ("trap 'sbatch $SCRIPT lr.yaml' USR1", None),
+        ('trap \'sbatch "$(realpath "$0")"\' USR1', True),
     ],
 )
-def test_a_trap_that_resubmits_the_script_needs_a_fixed_run_directory(
-    script, submits, tmp_path, monkeypatch
-):
-    monkeypatch.chdir(tmp_path)
-    for name, text in {"job.sh": "#!/bin/sh", "archive.sh": "#!/bin/sh", "lr.yaml": "1"}.items():
-        Path(name).write_text(text)
+def test_a_trap_that_resubmits_the_script_needs_a_fixed_run_directory(script, submits, monkeypatch):
+    monkeypatch.setenv("EXPORTED", "/home/me/job.sh")
+    monkeypatch.delenv("SCRIPT", raising=False)
     assert submits_on_signal(script, "/home/me/job.sh") == submits
     job = replace(job_with(""), receives_signals=False, submits_on_signal=submits)
     check_job(job, has_run_directory=True)
     check_job(replace(job, receives_signals=True))
     with pytest.raises(OptionError, match="--run-dir") if submits else nullcontext():
-        check_job(job)
+        assert ("a trap calls sbatch" in "".join(check_job(job))) == (submits is None)
 
 
 @pytest.mark.parametrize(
@@ -181,7 +203,7 @@ def test_a_job_that_may_not_be_requeued_still_restarts_in_its_allocation():
     ("arguments", "advice"),
     [
         ("supervise srun -n 2 python train.py", "belongs in a batch script"),
-        ("supervise NCCL_DEBUG=INFO srun python train.py", "export the variable"),
+        ("supervise WANDB_API_KEY=hunter2 srun python train.py", "export WANDB_API_KEY"),
         ("resume .", "HPC_DL_RUN_DIR=. sbatch"),
     ],
 )
@@ -192,6 +214,7 @@ def test_misuse_is_explained(arguments, advice, tmp_path, monkeypatch):
     done = CliRunner().invoke(main, arguments.split())
     assert done.exit_code == 2
     assert advice in done.output
+    assert "hunter2" not in done.output
 
 
 @pytest.mark.parametrize("page", ["README.md", "docs/quickstart.md", "docs/sbatch.md"])
