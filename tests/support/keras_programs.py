@@ -169,7 +169,7 @@ def mask_and_added_loss(package, options):
 
 @program
 def two_outputs(package, options):
-    """One output has the custom loss of docs/reference/keras-losses.md."""
+    """One output has the custom loss of docs/reference/keras-fit.md."""
     reduction = "mean_with_sample_weight"
     token_mean = package.losses.SparseCategoricalCrossentropy(reduction=reduction)
 
