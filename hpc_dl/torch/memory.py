@@ -6,7 +6,7 @@ from typing import Any
 import torch
 
 from hpc_dl.comm.protocol import Array
-from hpc_dl.core.arrays import gpu_module, host_view, is_device_tensor, torch_view
+from hpc_dl.core.arrays import borrowed_view, gpu_module, host_view, is_device_tensor, torch_view
 from hpc_dl.errors import OptionError
 
 
@@ -37,11 +37,17 @@ def buffer_of(tensor: torch.Tensor) -> tuple[Any, torch.Tensor]:
     """Return a buffer with a tensor's values, and a contiguous tensor that shares its memory.
 
     The buffer is a NumPy array, or the tensor itself on an accelerator. Both are copies if
-    ``tensor`` is not contiguous.
+    ``tensor`` is not contiguous. Use the buffer for only one collective; see ``borrowed_view``.
     """
     dense = detach(tensor)
     if not dense.is_contiguous():
         dense = dense.contiguous()
+    return (borrowed_view(dense) if dense.is_cpu else dense), dense
+
+
+def buffer_of_copy(tensor: torch.Tensor) -> tuple[Any, torch.Tensor]:
+    """Return ``buffer_of`` a new copy of a tensor, which needs no slower, borrowed view."""
+    dense = contiguous_copy(tensor)
     return (host_view(dense) if dense.is_cpu else dense), dense
 
 

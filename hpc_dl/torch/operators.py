@@ -27,7 +27,7 @@ from hpc_dl.core.arrays import from_host
 from hpc_dl.core.dynamo import note_unknown_length
 from hpc_dl.torch.batch_statistics import moments_on_cpu
 from hpc_dl.torch.derivatives import NONLINEAR, check_scattered_gradient, nonlinear_gradient
-from hpc_dl.torch.memory import buffer_of, contiguous_copy
+from hpc_dl.torch.memory import buffer_of_copy, contiguous_copy
 from hpc_dl.torch.patches import (
     constant_when_compiled,
     keep_collectives_in_order,
@@ -138,7 +138,7 @@ def _allreduce(
         ndim, *packed = packed
         shapes.append(packed[:ndim])
         packed = packed[ndim:]
-    buffer, out = buffer_of(contiguous_copy(tensor))
+    buffer, out = buffer_of_copy(tensor)
     scale = ScaleFactors(before, after).prescale(buffer)
     shared.allreduce_now(buffer, Op(op), scale, name, process_set_by_id(set_id), shapes or None)
     return out
@@ -169,7 +169,7 @@ def _allgather_backward(grad: Tensor, counts: Tensor, rows: int, set_id: int | N
 
 
 def _broadcast(tensor: Tensor, root: int, name: str | None, set_id: int | None) -> Tensor:
-    buffer, out = buffer_of(contiguous_copy(tensor))
+    buffer, out = buffer_of_copy(tensor)
     shared.broadcast_start(buffer, root, name, process_set_by_id(set_id)).wait()
     return out
 
@@ -203,7 +203,7 @@ def _reducescatter(
 
 
 def _sum_in_step(tensor: Tensor, label: str, set_id: int | None) -> Tensor:
-    buffer, out = buffer_of(contiguous_copy(tensor))
+    buffer, out = buffer_of_copy(tensor)
     shared.sum_in_step(process_set_by_id(set_id).group(), buffer, label)
     return out
 

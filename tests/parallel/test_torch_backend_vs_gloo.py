@@ -312,6 +312,14 @@ def test_a_tensor_saved_for_backward_stays_valid(own):
     assert torch.equal(x.grad, 2 * x)
 
 
+def test_a_broadcast_leaves_its_tensor_resizable(own, gloo):
+    """DDP broadcasts the buffers of quantization observers, which then grow."""
+    for group in gloo, own:
+        x = values(1)
+        dist.broadcast(x, 0, group)
+        assert x.resize_(1000)[0] == 0
+
+
 def test_queued_calls_see_the_results_of_earlier_ones(own):
     column = torch.ones(100, 2)[:, 0]
     works = [dist.all_reduce(column, group=own, async_op=True) for _ in range(3)]

@@ -10,7 +10,7 @@ from torch.multiprocessing.reductions import StorageWeakRef
 from hpc_dl.comm.protocol import Array
 from hpc_dl.comm.shm.mapped_files import FILE_BYTES, BufferFile
 from hpc_dl.comm.shm.memory import SHARED_MEMORY
-from hpc_dl.core.arrays import host_view
+from hpc_dl.core.arrays import borrowed_view, host_view
 from hpc_dl.errors import OptionError
 
 _PLAIN_DISPATCH = torch.Tensor.__torch_dispatch__
@@ -28,15 +28,14 @@ class ContiguousBuffer:
             self.contiguous = copy.copy_(self._tensor)
 
     def numbers(self) -> Array:
-        """View the values as a flat array."""
+        """View the values as a flat array, which keeps `BucketFiles` from moving them."""
         return host_view(self.contiguous).reshape(-1)
 
     def bytes(self) -> Array:
         """View the bytes as a flat array, also for dtypes that NumPy does not have."""
         # A tensor with at most one element counts as contiguous whatever its strides are.
         flat = self.contiguous.as_strided((self.contiguous.numel(),), (1,))
-        array: Array = flat.view(torch.uint8).numpy()
-        return array
+        return borrowed_view(flat.view(torch.uint8))
 
     def divide(self, divisor: int) -> None:
         """Divide the values in place. Integers are rounded toward zero, as in NCCL."""

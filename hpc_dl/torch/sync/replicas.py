@@ -26,7 +26,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 from hpc_dl.comm import Communicator
 from hpc_dl.comm.protocol import Array, stays_alone
 from hpc_dl.comm.small_collectives import differs_across_ranks, max_over_ranks
-from hpc_dl.core.arrays import host_view
+from hpc_dl.core.arrays import borrowed_view
 from hpc_dl.core.dynamo import inlined
 from hpc_dl.sync.replica_guard import check_replicas
 from hpc_dl.torch.parameters import DescribedName, NamedParameters
@@ -257,7 +257,7 @@ def _on_all_ranks[T](comm: Communicator, own: dict[str, T]) -> dict[str, T]:
 
 def on_host(named: NamedParameters) -> Iterator[tuple[str, Array]]:
     """Yield parameters as host arrays, so that only one copy exists at a time."""
-    return ((name, host_view(p.detach().cpu())) for name, p in named)
+    return ((name, borrowed_view(p.detach().cpu())) for name, p in named)
 
 
 def _live_layers() -> list[_NormBase]:

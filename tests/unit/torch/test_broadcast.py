@@ -1,5 +1,6 @@
 """Parameters, buffers and optimizer states with other memory layouts than row by row."""
 
+import copy
 from collections.abc import Callable
 from typing import Any
 
@@ -83,3 +84,54 @@ def test_the_state_of_an_optimizer_has_the_strides_of_the_parameters() -> None:
 
     one, other = on_ranks(learned)
     assert torch.equal(one, other)
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore:Please use quant_min")
+def test_per_channel_quantization_trains_after_a_broadcast() -> None:
+    """Its observers resize their buffers in the first forward pass."""
+    quantization = pytest.importorskip("torch.ao.quantization")
+    net = torch.nn.Sequential(torch.nn.Linear(3, 4))
+    net.qconfig = quantization.get_default_qat_qconfig("x86")
+    net = quantization.prepare_qat(net)
+
+    def train(distributed: bool) -> dict[str, torch.Tensor]:
+        own = copy.deepcopy(net)
+        optimizer = torch.optim.SGD(own.parameters(), lr=0.1)
+        if distributed:
+            hvd.broadcast_parameters(own.state_dict())
+            optimizer = hvd.DistributedOptimizer(optimizer)
+        for _ in range(3):
+            optimizer.zero_grad()
+            own(torch.eye(3)).square().mean().backward()
+            optimizer.step()
+        return own.state_dict()
+
+    for found in on_ranks(lambda _: train(distributed=True)):
+        torch.testing.assert_close(found, train(distributed=False))
+
+
+def guarded_step(x: torch.Tensor) -> None:
+    hvd.DistributedOptimizer(torch.optim.SGD([torch.nn.Parameter(x)])).step()
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
+@pytest.mark.parametrize(
+    "call",
+    [
+        hvd.allreduce_,
+        hvd.allgather,
+        hvd.alltoall,
+        hvd.reducescatter,
+        lambda x: hvd.synchronize(hvd.allreduce_async_(x)),
+        lambda x: hvd.broadcast_(x, 0),
+        lambda x: hvd.broadcast_parameters([x]),
+        guarded_step,
+    ],
+)
+def test_a_collective_leaves_its_tensor_resizable(call: Callable[..., Any], dtype) -> None:
+    def main(rank: int) -> list[float]:
+        x = torch.ones(2, dtype=dtype)
+        call(x)
+        return x.resize_(1000)[:2].tolist()
+
+    assert on_ranks(main) == [[1.0, 1.0]] * 2
