@@ -84,16 +84,24 @@ def DistributedOptimizer(  # noqa: N802  (Horovod's name)
     so learning rate schedulers accept it. Collective: every rank must call it.
 
     Each step also gives all ranks the batch normalization statistics of the first, as DDP does.
+    This covers the layers whose weights the optimizer trains, and those that were broadcast in one
+    call with its parameters, if they were built after ``hpc_dl.torch`` was imported. Layers that
+    are added during training count from the next check of the ``guard``.
 
     Step and track the result, not ``optimizer``. Save it with ``state_dict()``, because it
-    cannot be pickled, and deep-copy it only together with its model.
+    cannot be pickled, and deep-copy it only together with its model. If several wrapped optimizers
+    have the same parameters, the options of the one that was wrapped or cleared last apply.
 
     ``step`` takes no argument other than a closure. The gradients are reduced after each call of
     the closure. Its loss, a tensor or a number, is averaged too (or summed, with ``op=Sum``), so
     that all ranks take the same line search in L-BFGS.
 
-    ``p.grad`` is a view of a bucket that the next backward pass overwrites. It has no autograd
-    graph, so optimizers that differentiate it, such as AdaHessian, fail in their first step.
+    ``p.grad`` is a view of a bucket that the next backward pass overwrites. Differentiating it
+    raises, so AdaHessian is not supported; with ``shard``, it counts as a constant.
+
+    As in Horovod, gradient hooks see only this rank's gradient, so update the weights in ``step``.
+    If you assign gradients yourself, call ``synchronize()`` before you change them in compiled code
+    or with anything but torch's clipping functions.
 
     Args:
         optimizer: Any PyTorch optimizer, or a wrapper that has the methods of one.
@@ -108,6 +116,7 @@ def DistributedOptimizer(  # noqa: N802  (Horovod's name)
             ``signsgd``, ``dgc``, ``demo``, the 1-bit optimizers, or after a rank has joined. In a
             step with fewer passes, call ``synchronize()`` before you change the gradients. torch's
             clipping functions do so themselves, and so does a ``GradScaler`` outside a pipeline.
+            Discard passes with ``optimizer.zero_grad()``; ``model.zero_grad()`` keeps the count.
         op: ``Average``, ``Sum``, ``Min``, ``Max`` or ``Product`` of the gradients, or ``Adasum`` of
             the updates.
         gradient_predivide_factor: With ``Average``, divide by this factor before the sum, and by

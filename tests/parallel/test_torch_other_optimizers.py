@@ -552,9 +552,8 @@ def test_an_optimizer_learns_why_it_cannot_differentiate_gradients():
     run = Run()
     optimizer = run.optimizer(SecondOrder)
     run.net(run.x).square().mean().backward(create_graph=True)
-    with pytest.raises(RuntimeError) as raised:
+    with pytest.raises(UnsupportedError, match="AdaHessian"):
         optimizer.step()
-    assert "have no graph" in "".join(raised.value.__notes__)
 
 
 # --- optimizers that communicate or couple their parameters -------------------------------------

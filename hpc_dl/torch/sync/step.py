@@ -76,6 +76,8 @@ class Step:
         self.held: list[torch.Tensor] = []
         """Parameters that the next reduction includes, even if they are frozen by then."""
         self.late = LateGradients()
+        self.graphs: dict[torch.Tensor, torch.Tensor] = {}
+        """The local gradients that have an autograd graph, until they are reduced."""
         self._local: _Versions = []
         """The gradients that the last pass has left unreduced."""
         self._reduced: _Versions = []

@@ -5,6 +5,7 @@ import pickle
 import threading
 import warnings
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -705,11 +706,59 @@ def test_a_layer_that_initializes_itself_from_its_first_batch_is_named():
 
 
 @pytest.mark.filterwarnings("ignore:Using backward.. with create_graph")
-@pytest.mark.parametrize("create_graph", [False, True])
-def test_reducing_gradients_that_have_a_graph_warns_once(create_graph, caplog):
+@pytest.mark.parametrize("passes", [1, 2], ids=["in backward", "in synchronize"])
+@pytest.mark.parametrize("by_input", [False, True])
+def test_a_reduced_gradient_refuses_to_be_differentiated(way, passes, by_input):
+    """Without its graph, the penalty would silently drop out of the loss."""
+
     def main(rank):
-        w = ones()
-        optimizer = sgd([w])
+        w, x = ones(), ones()
+        optimizer = sgd([w], wrapped={**way, "backward_passes_per_step": passes})
+        (w * x).square().sum().backward(create_graph=True)
+        if passes == 2:
+            optimizer.synchronize()
+        with pytest.raises(UnsupportedError, match=r"torch\.autograd\.grad"):
+            torch.autograd.grad((w * x + w.grad.square()).sum(), x if by_input else w)
+
+    on_ranks(main)
+
+
+@pytest.mark.filterwarnings("ignore:Using backward.. with create_graph")
+@pytest.mark.parametrize("set_to_none", [False, True])
+@pytest.mark.parametrize("penalty", ["none", "detached", "input", "autograd.grad"])
+def test_a_graph_that_needs_no_reduced_gradient_trains(way, overlap, set_to_none, penalty, caplog):
+    def train(ranks, wrap):
+        w, v = ones(), ones()
+        optimizer = wrap(torch.optim.SGD([w, v], lr=0.1, momentum=0.9))
+        for _ in range(3):
+            optimizer.zero_grad(set_to_none)
+            x = torch.tensor([1.0 + rank for rank in ranks], requires_grad=True)
+            loss = (w * v * x).square().mean()
+            if penalty == "autograd.grad":
+                (slope,) = torch.autograd.grad(loss, x, create_graph=True)
+                loss = loss + (slope * len(x)).square().mean()
+            loss.backward(create_graph=True)
+            if penalty == "input":
+                (x.grad * len(x)).square().mean().backward()
+            elif penalty == "detached":
+                (w * v * w.grad.detach().clone()).sum().backward()
+            clip_grad_norm_([w, v], 2.0)
+            optimizer.step()
+        return [w.item(), v.item()]
+
+    expected = train([0, 1], lambda optimizer: optimizer)
+    wrap = partial(hvd.DistributedOptimizer, **way)
+    for found in on_ranks(lambda rank: train([rank], wrap)):
+        assert found == pytest.approx(expected, abs=2e-3)
+    assert "create_graph" not in caplog.text
+
+
+@pytest.mark.filterwarnings("ignore:Using backward.. with create_graph")
+@pytest.mark.parametrize("create_graph", [False, True])
+def test_sharding_gradients_that_have_a_graph_warns_once(create_graph, caplog):
+    def main(rank):
+        w = ones(4)
+        optimizer = sgd([w], wrapped={"shard": "gradients"})
         for _ in range(2):
             (gradient,) = torch.autograd.grad(w.square().sum(), w, create_graph=True)
             gradient.square().sum().backward(create_graph=create_graph)
