@@ -3,6 +3,7 @@
 import json
 import re
 import sys
+from contextlib import suppress
 from pathlib import Path
 
 from hpc_dl.errors import MissingComponentError, UnsupportedError
@@ -79,6 +80,21 @@ def require_version(module: str, minimum: tuple[int, int], feature: str) -> None
             f"{feature} needs {SUPPORTED[module][0]} {minimum[0]}.{minimum[1]} or newer, and this "
             f"is {_version(module)}; upgrade it, or load a newer module of your site"
         )
+
+
+def tensorflow_cuda_version(build_info: str, home: Path | None) -> str | None:
+    """Return the CUDA version of the TensorFlow in a folder, or None for other builds.
+
+    Args:
+        build_info: The text of its ``python/platform/build_info.py``.
+    """
+    found = re.search(r"['\"]cuda_version['\"]\s*[:,]\s*['\"]([\d.]+)['\"]", build_info)
+    if found is None and home is not None and re.search(r"is_cuda_build\W+True", build_info):
+        # TensorFlow 2.22 names the version only in the metadata of its wheel.
+        with suppress(OSError):
+            for file in home.parent.glob("tensorflow-*.dist-info/METADATA"):
+                found = re.search(r"NVIDIA CUDA :: (\d+)", file.read_text(errors="replace"))
+    return found[1] if found else None
 
 
 def horovod_compiled_for(home: Path | None) -> dict[str, str]:

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Literal
 
 from hpc_dl.core import resources
+from hpc_dl.core.framework_versions import tensorflow_cuda_version
 from hpc_dl.core.programs import run_program
 from hpc_dl.errors import BuildError, LaunchError, MissingComponentError
 from hpc_dl.horovod_build.elf import run_paths
@@ -93,13 +94,9 @@ def find_tensorflow() -> Framework | None:
     if folder is None or version is None:
         return None
     text = _read_text(folder / "python" / "platform" / "build_info.py")
-    found = re.search(r"['\"]cuda_version['\"]\s*[:,]\s*['\"]([\d.]+)['\"]", text)
-    if found is None and re.search(r"is_cuda_build\W+True", text):
-        # TensorFlow 2.22 names the version only in the metadata of its wheel.
-        metadata = _read_text(folder.parent / f"tensorflow-{version}.dist-info" / "METADATA")
-        found = re.search(r"NVIDIA CUDA :: (\d+)", metadata)
+    cuda = tensorflow_cuda_version(text, folder)
     rocm = re.search(r"['\"]is_rocm_build['\"]\s*[:,]\s*True", text)
-    return Framework("tensorflow", version, found[1] if found else None, "build" if rocm else None)
+    return Framework("tensorflow", version, cuda, "build" if rocm else None)
 
 
 def _read_text(path: Path) -> str:
