@@ -10,7 +10,8 @@ recomputes or removes one, which would pair different collectives on different r
 The length of what ``allgather`` and ``alltoall`` return depends on the other ranks, and Inductor
 cannot compile an operator that has both an effect and such a result. So each is two operators. The
 first runs the collective and returns the number of rows from each rank, on the host. The second is
-given their sum, and returns the rows.
+given their sum, and returns the rows. In torch 2.6, that needs
+``torch._dynamo.config.capture_scalar_outputs = True``.
 
 Operators take only tensors and plain values: a process set is passed by its id, an op by its name.
 """

@@ -229,7 +229,12 @@ def run[S: State, **P, T](
 
     A new rank first runs the function alone up to its first step or commit, so that it can compile
     and load data while the others keep training. New ranks are admitted only during the first
-    decorated call in a script, so that call should contain all of the training.
+    decorated call in a script, so that call should contain all of the training. TensorFlow logs the
+    end of that warm-up as a harmless ``UnsupportedError``.
+
+    Do not catch ``HorovodInternalError`` in the function. Wrap optimizers outside it, but create
+    process sets and the optimizers that use them inside it. Optimizer state on parameter servers is
+    not committed. Use ``ElasticSampler``, because ``DistributedSampler`` fixes the world size.
     """
 
     @functools.wraps(function)

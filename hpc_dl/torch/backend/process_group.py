@@ -4,7 +4,10 @@ Reductions, all-gathers and broadcasts of CPU tensors use shared memory within a
 between nodes (``collectives.py``). Other CPU collectives are delegated to Gloo, and GPU
 tensors to NCCL or XCCL: torch creates no other backends for a process group written in Python, so
 this one owns them. CPU collectives pass through one queue, and first check that all ranks made the
-same call (``call_agreement.py``).
+same call (``call_agreement.py``), which costs one small all-reduce between nodes.
+
+Unlike Gloo, the backend accepts non-contiguous tensors, int16, and ``ReduceOp.AVG`` of integers.
+DDP does not overlap float16 buckets with backward on it.
 """
 
 import logging
