@@ -122,8 +122,12 @@ class Constants:
 
     # --- comparing ------------------------------------------------------------------------
 
-    def review(self, resume: Resume) -> list[Change]:
+    def review(self, resume: Resume, batch_advice: str = "") -> list[Change]:
         """Return the changes to `apply` to the objects, which have loaded the checkpoint.
+
+        Args:
+            resume: The checkpoint, and what the user accepts.
+            batch_advice: How to keep the steps per epoch, if a trainer has found them changed.
 
         Raises:
             CheckpointError: A change is not accepted or cannot be applied, or a schedule would
@@ -136,7 +140,7 @@ class Constants:
         recorded_size = resume.settings.get("ranks", resume.saved_size)
         ratio = self._own["ranks"] / recorded_size
         changes = [x for x in self._changes(resume.settings) if not _follows_size(x, ratio)]
-        self._check_places(resume, changes)
+        self._check_places(resume, changes, batch_advice)
         if decision.start is Start.ACCEPTED:  # The old function has set the next rate.
             for name, scheduler in self._tracked.schedulers().items():
                 changes += [x for x in _function_changes(name, scheduler) if not self._obstacle(x)]
@@ -183,7 +187,7 @@ class Constants:
             if place in old and new not in (old[place], loaded.get(place, new)):
                 yield Change(*place, old[place], new)
 
-    def _check_places(self, resume: Resume, changes: Sequence[Change]) -> None:
+    def _check_places(self, resume: Resume, changes: Sequence[Change], advice: str) -> None:
         """Refuse a schedule that counts steps, if both it and the steps per epoch have changed."""
         samplers = self._tracked.samplers()
         batches = [
@@ -193,7 +197,7 @@ class Constants:
             if old.get("has_budget") == (use := samplers[name]._use()).has_budget
         ]
         resized = [(sampler, old, new) for sampler, old, new in batches if old != new]
-        if not resized and (batches or resume.saved_size == resume.size):
+        if not (resized or advice) and (batches or resume.saved_size == resume.size):
             return
         for name, scheduler in self._tracked.schedulers().items():
             steps = _steps_of(scheduler)
@@ -204,10 +208,11 @@ class Constants:
             if refused := [x for x in own if not resume.accepts_loss(x.name)]:
                 is_resized = resume.saved_size != resume.size
                 cause = RESIZE_REFUSED if is_resized else "the batch size has changed"
+                advice = advice or _batch_advice(resume, resized)
                 raise CheckpointError(
                     f"{cause}: with other steps per epoch, the schedule would lose its place in "
-                    f"the data ({shortened(refused)}). {_batch_advice(resume, resized)}. To "
-                    "continue the new schedule at the old step number instead, "
+                    f"the data ({shortened(refused)}). {advice}. To continue the new schedule at "
+                    "the old step number instead, "
                     f"{how_to_accept(list(dict.fromkeys(x.name for x in refused)))}"
                 )
 

@@ -34,7 +34,11 @@ class CheckpointCallback(Callback):
     callback also works with ``strategy="ddp"``.
 
     With ``on_divergence="rollback"``, ``fit`` returns to the last good checkpoint by itself, and
-    drops the offending batches.
+    drops the offending batches, which do not advance the learning rate schedule.
+
+    On another world size or batch size, an interrupted epoch continues after the same number of
+    samples. A schedule that depends on the steps per epoch needs the same global batch, and a
+    loader with a ``state_dict`` needs the same world size to continue its epoch.
 
     A ``ModelCheckpoint`` deletes a superseded best model only once none of the latest three saves
     names it, or when the run stops or ends. A resumed run thus finds its ``best_model_path``.

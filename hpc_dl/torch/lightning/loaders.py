@@ -17,6 +17,10 @@ from torch.utils.data import DataLoader, IterableDataset
 from hpc_dl.checkpoint.format.tree import flatten
 from hpc_dl.checkpoint.parts import generators, part_of
 from hpc_dl.checkpoint.parts.generators import savable_generator
+from hpc_dl.core.experiment import how_to_accept
+from hpc_dl.core.omissions import RESIZE_REFUSED
+from hpc_dl.core.text import plural
+from hpc_dl.errors import CheckpointError
 from hpc_dl.torch.lightning.package import is_a
 
 State = Mapping[str, Any]
@@ -51,6 +55,13 @@ class TrainLoaders:
     def _loaders(self) -> list[Any]:
         loaders: list[Any] = self._loop._combined_loader.flattened
         return loaders
+
+    @property
+    def _batch_size(self) -> int | None:
+        first = self._loaders[0]
+        size = getattr(getattr(first, "batch_sampler", None), "batch_size", None)
+        # A loader that restores itself has its own position.
+        return size if isinstance(size, int) and not _is_stateful(first) else None
 
     # --- following the run ----------------------------------------------------------------
 
@@ -104,6 +115,7 @@ class TrainLoaders:
         if within_epoch:
             state |= {name: self._history.get(name) for name in ("iter", "fetch")}
             state["read"] = fetcher.fetched - self._unread
+            state["batch_size"] = self._batch_size
             if stateful:  # Lightning reads one batch ahead if the length is unknown.
                 state["prefetched"] = [{"batch": x} for x in getattr(fetcher, "batches", ())]
         return state
@@ -204,6 +216,35 @@ class TrainLoaders:
     def _own(self) -> State:
         return self._saved[self._rank % len(self._saved)] if self._saved else {}
 
+    @property
+    def _has_rank_positions(self) -> bool:
+        """Whether the state of some loader is a position in its rank's own share of the data."""
+        return any(
+            _is_stateful(x) and not getattr(x, "_first_rank_suffices", False) for x in self._loaders
+        )
+
+    def check_resize(self, saved_size: int) -> None:
+        """Check that the loaders can continue an epoch that another world size has begun.
+
+        Raises:
+            CheckpointError: They cannot.
+        """
+        if self._has_rank_positions:
+            ranks = plural(saved_size, "rank")
+            raise CheckpointError(
+                f"{RESIZE_REFUSED}, because the loader's state_dict() is a position in the data of "
+                f"one of {ranks}, so this epoch would skip or repeat samples. Resume on {ranks}. "
+                f"To continue nevertheless, {how_to_accept(['loader'])}"
+            )
+
+    def global_batches(self, saved_size: int) -> tuple[int, int]:
+        """Return the saved and the current global batch, up to a common factor."""
+        before = self._own.get("batch_size")
+        now = self._batch_size
+        if not (before and now):
+            return saved_size, self._trainer.world_size
+        return before * saved_size, now * self._trainer.world_size
+
     def resume_between_epochs(self) -> None:
         """Put the loaders into their state at the end of the last completed epoch."""
         if self._load_stateful():
@@ -215,15 +256,17 @@ class TrainLoaders:
         self._remember_attributes("now")
         self._warn_of_workers(skipped=False, is_first_epoch=False)
 
-    def resume_within_epoch(self, done: int) -> None:
+    def resume_within_epoch(self, done: int, is_rebatched: bool) -> None:
         """Make the fetcher continue after ``done`` batches. This changes the global RNG state."""
         fetcher = self._loop._data_fetcher
         combined = self._loop._combined_loader
         loaders = self._loaders
         ahead = getattr(fetcher, "prefetch_batches", 0) if fetcher.length is None else 0
-        read = done + ahead if self._resized else self._own.get("read", done + ahead)
-        self._remember_attributes("iter")
-        self._warn_of_stale_attributes()
+        is_comparable = not (self._resized or is_rebatched)
+        read = self._own.get("read", done + ahead) if is_comparable else done + ahead
+        if is_comparable:
+            self._remember_attributes("iter")
+            self._warn_of_stale_attributes()
         _stop_workers(combined)
         restored = (
             [loader for loader in loaders if _is_stateful(loader)] if self._load_stateful() else []
@@ -247,7 +290,7 @@ class TrainLoaders:
             self._own.get("iter"),
             self._own.get("fetch"),
         )
-        if self._own and not self._resized and draws.differ_from(self._own["now"]["global"]):
+        if self._own and is_comparable and draws.differ_from(self._own["now"]["global"]):
             self._warn(
                 "the sampler or dataset draws from a global random number generator that training "
                 "also uses, so the rest of this epoch may have other samples; give it its own "
@@ -300,7 +343,7 @@ class TrainLoaders:
                 "the checkpoint has no state for the loader, which starts from the beginning"
             )
             return False
-        if self._resized:
+        if self._resized and self._has_rank_positions:
             self._warn(
                 "the loader's state_dict() was saved with another world size, so samples may be "
                 "repeated or skipped"

@@ -7,6 +7,7 @@ format, which includes each rank's compression state.
 
 import copy
 import logging
+import math
 import warnings
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -358,8 +359,7 @@ class TrainerPart:
         self._initial_modes = {key: getattr(owner, name) for key, owner, name in self._modes()}
         self._initial_groups = [len(x.param_groups) for x in self._trainer.optimizers]
         if self._constants is None:  # After a rollback, the objects no longer have the script's.
-            schedulers = [x.scheduler for x in self._trainer.lr_scheduler_configs]
-            self._constants = TrainerConstants(self._trainer.optimizers, schedulers)
+            self._constants = _constants_of(self._trainer)
         if not self.saved:
             original()
             self._tensors.start()
@@ -400,6 +400,8 @@ class TrainerPart:
         self.loaders.load(states, self._rank, self._is_resized)
         if not within_epoch:
             return
+        if self._is_resized and "loader" not in self.decision.may_change:
+            self.loaders.check_resize(saved["ranks"])
         # The hooks of the epoch may read the latest values.
         self.metrics.load(decode(self._own["metrics"]))
         if self._is_resized:
@@ -461,8 +463,9 @@ class TrainerPart:
         loops = decode(self.saved["lightning"]["loops"]["fit_loop"])
         batches = loops[_BATCHES]
         done = batches["current"]["completed"]
-        if self._is_resized:  # Keep the fraction of the epoch, rounded down to optimizer steps.
-            done = done * self.saved["ranks"] // self._trainer.world_size
+        before, now = self.loaders.global_batches(self.saved["ranks"])
+        if before != now:  # Keep the number of samples, rounded down to optimizer steps.
+            done = done * before // now
             done = min(done, self._trainer.num_training_batches - 1)
             done -= done % self._trainer.accumulate_grad_batches
         batches["current"] = dict.fromkeys(batches["current"], done)
@@ -471,7 +474,7 @@ class TrainerPart:
         _clear_restart_flags(self._loop)
         # Lightning resets the accumulators of metrics in what it takes for the first batch.
         self._trainer._logger_connector._first_loop_iter = False if done else None
-        self.loaders.resume_within_epoch(done)
+        self.loaders.resume_within_epoch(done, is_rebatched=before != now)
         self._finish()
 
     def abandon_epoch(self) -> None:
@@ -486,7 +489,13 @@ class TrainerPart:
 
     def _finish(self) -> None:
         assert self._constants is not None
-        self._constants.resume(self.saved["constants"], self._trainer.global_step, self.decision)
+        trainer = self._trainer
+        # A finished run has no place in the data to lose, so any job may load it.
+        is_finished = self._loop.epoch_progress.current.processed == trainer.max_epochs or (
+            trainer.should_stop and self._loop._can_stop_early
+        )
+        size = 0 if is_finished else self.saved["ranks"]
+        self._constants.resume(self.saved["constants"], trainer.global_step, self.decision, size)
         self._saved_attributes = self.saved["attributes"]
         self.metrics.load(decode(self._own["metrics"]))
         self._tensors.load(decode(self._own["tensors"]))
@@ -513,6 +522,17 @@ class TrainerPart:
                 if any(p is None for p in found):
                     break  # Loading the optimizer reports the mismatch.
                 optimizer.add_param_group({"params": found})
+
+
+def _constants_of(trainer: Any) -> TrainerConstants:
+    configs = trainer.lr_scheduler_configs
+    # Under manual optimization, the script decides when a scheduler steps.
+    is_manual = not trainer.lightning_module.automatic_optimization
+    counts_steps = is_manual or any(x.interval == "step" for x in configs)
+    batches = trainer.num_training_batches if counts_steps else math.inf
+    schedulers = [x.scheduler for x in configs]
+    steps = batches / trainer.accumulate_grad_batches
+    return TrainerConstants(trainer.optimizers, schedulers, steps)
 
 
 def _keep_best_models(trainer: Any, states: Mapping[str, Any]) -> None:

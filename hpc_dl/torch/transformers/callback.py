@@ -63,7 +63,9 @@ class CheckpointCallback(TrainerCallback):
     Trainer's ``save_strategy``, but are suppressed while the parameters are not finite.
 
     On resume, it restores the position in the data and the state of ``ExportableState`` callbacks
-    such as early stopping, and warns of anything that cannot be restored exactly.
+    such as early stopping, and warns of anything that cannot be restored exactly. Another
+    world size needs the same global batch, unless ``may_change`` names ``"global_batch"``. Later
+    passes over an ``IterableDataset`` resume only if the Trainer has ``_run_epoch``, as in 5.27.
 
     Transformers 5 saves some models, such as ViT, under the weight names of earlier versions, and
     its Trainer then ignores those weights when it resumes. With the callback, checkpoints use the
@@ -71,7 +73,14 @@ class CheckpointCallback(TrainerCallback):
 
     For a model from PEFT's ``get_peft_model``, the Trainer saves only the adapter. The callback
     also saves and restores whatever else trains, such as unfrozen norms or batch normalization
-    statistics.
+    statistics. Under FSDP or tensor parallelism it cannot, and refuses such a model. ``save_model``
+    and ``load_best_model_at_end`` still use only the adapter, so list other modules that you train
+    in PEFT's ``modules_to_save``. The Trainer of Transformers 5.27 fails to resume an adapter from
+    Transformers' own ``add_adapter``.
+
+    Pass the callback to the Trainer's constructor. After ``add_callback``, it does not notice an
+    edited learning rate or schedule, and a rollback takes a restart, as under FSDP and DeepSpeed.
+    A step that a rollback skips still advances the schedule.
 
     Args:
         on_divergence: ``"warn"``, ``"stop"`` or ``"rollback"``, as for ``Checkpointer``. By
@@ -174,8 +183,8 @@ class CheckpointCallback(TrainerCallback):
         Raises:
             OptionError: The Trainer's checkpoints would not suffice to resume, or the ranks do not
                 train together.
-            CheckpointError: ``output_dir`` holds another experiment, or the script has already
-                trained this model there and no step is left.
+            CheckpointError: ``output_dir`` holds another experiment, the global batch has changed,
+                or the script has already trained this model there and no step is left.
         """
         trainer, checkpoint = running_trainer()
         if move_to_end(trainer, self):  # to see what the other callbacks decide
@@ -210,13 +219,14 @@ class CheckpointCallback(TrainerCallback):
         self._scheduler.start(state.global_step)
 
     def _resume_constants(self, checkpoint: str | None) -> None:
-        """Keep the Trainer's checkpoint from overriding the script's rate and schedule."""
+        """Keep the Trainer's checkpoint from overriding the script's rate, schedule and batch."""
         self._constants = self._before_load or _constants_of(self._trainer)
         self._before_load = None
         if checkpoint is None:
             return
         saved = saved_constants(checkpoint) if hvd.rank() == 0 else ""
         try:
+            self._run.check_batch(Path(checkpoint), self._may_change)
             self._constants.resume(saved, self._trainer.state.global_step, self._decision)
         except CheckpointError:
             self._watcher.__exit__(None, None, None)

@@ -8,10 +8,12 @@ small file to the checkpoint with the true position and the state that the epoch
 
 import json
 import logging
+import math
 import random
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
+from fractions import Fraction
 from pathlib import Path
 from typing import Any
 
@@ -26,6 +28,9 @@ from hpc_dl.checkpoint.format.files import write_durably
 from hpc_dl.checkpoint.format.tensors import type_name, type_of
 from hpc_dl.checkpoint.format.tree import flatten, unflatten
 from hpc_dl.checkpoint.saving.snapshot import host_array
+from hpc_dl.core.experiment import how_to_accept
+from hpc_dl.core.omissions import RESIZE_REFUSED
+from hpc_dl.core.run_identity import read_object
 from hpc_dl.errors import CheckpointError
 from hpc_dl.torch.transformers.adapters import check_trained, load_trained
 from hpc_dl.torch.transformers.checkpoints import is_whole_archive
@@ -37,6 +42,8 @@ log = logging.getLogger("hpc_dl")
 _KNOWN_SAMPLERS = ("torch.", "accelerate.", "transformers.", "hpc_dl.")
 #: The number of steps after each start in which the data loader's use of the RNGs is observed.
 _OBSERVED_STEPS = 4
+#: The name in ``may_change`` that accepts another global batch.
+_GLOBAL_BATCH = "global_batch"
 
 _RANDOM_DATA = (
     "the dataset or the collator draws from a global RNG, so the rest of this epoch gets different "
@@ -53,6 +60,8 @@ class DataPosition:
     """The batches of this epoch that have been trained on."""
     batching: list[int] = field(default_factory=list)
     """The world size, batch size and gradient accumulation steps."""
+    global_batch: int = 0
+    """The samples of a step, or 0 if unknown. Tensor-parallel ranks share theirs."""
     rng: Any = None
     """The state of the global RNGs at the start of the epoch."""
     samplers: Any = None
@@ -78,6 +87,8 @@ class Resumption:
         accumulation = self._args.gradient_accumulation_steps
         batching = [self._args.world_size, self._args.train_batch_size, accumulation]
         self._position = DataPosition(batching=batching)
+        if hasattr(trainer, "get_total_train_batch_size"):
+            self._position.global_batch = trainer.get_total_train_batch_size(self._args)
         self._saved: DataPosition | None = None
         """The loaded position, until the first epoch starts from it."""
         self._first_step = self._state.global_step
@@ -222,10 +233,49 @@ class Resumption:
                 for attribute, value in json.loads(json.dumps(state.get("attributes", {}))).items():
                     setattr(callback, attribute, value)
 
+    def check_batch(self, checkpoint: Path, may_change: Sequence[str]) -> None:
+        """Check that the steps of a checkpoint had the same size as those to come. Collective.
+
+        The Trainer derives the epoch, the next batch and the end of training from the step count.
+
+        Raises:
+            CheckpointError: They had another size. Raised on every rank.
+        """
+        args = self._args
+        if args.ignore_data_skip or args.auto_find_batch_size or _GLOBAL_BATCH in may_change:
+            return
+        refusal = self._batch_refusal(checkpoint) if args.process_index == 0 else ""
+        if refusal := hvd.broadcast_object(refusal):
+            raise CheckpointError(refusal)
+
+    def _batch_refusal(self, checkpoint: Path) -> str:
+        saved = self._read_position(checkpoint)
+        if saved is None:
+            return ""
+        before, now = _global_batches(saved, self._position)
+        # A larger batch lowers the limit of steps, so that an interrupted run may look finished.
+        limit = read_object(checkpoint / "trainer_state.json").get("max_steps", 0)
+        if before == now or self._has_ended(max(limit, self._state.max_steps)):
+            return ""
+        is_resized = saved.batching[0] != self._args.world_size
+        cause = RESIZE_REFUSED if is_resized else "the batch size has changed"
+        return (
+            f"{cause}: the global batch was {before} and is now {now}, so the Trainer would lose "
+            "its place in the data and in its schedule. Keep the global batch: multiply "
+            f"per_device_train_batch_size or gradient_accumulation_steps by {Fraction(before, now)}"
+            f". To continue at the old step number instead, {how_to_accept([_GLOBAL_BATCH])}"
+        )
+
+    def _read_position(self, checkpoint: Path) -> DataPosition | None:
+        try:
+            return DataPosition(**json.loads(self._file(checkpoint).read_text()))
+        except (OSError, ValueError, TypeError):
+            return None
+
     def _resume(self, checkpoint: Path) -> None:
         position = self._position
         position.epoch, position.batches = self._trainers_position()
-        if self._has_ended():
+        if self._has_ended(self._state.max_steps):
             self._is_finished = True
             causes = [] if self._wrap_epochs() else ["training had ended, but takes another step"]
         elif self._args.ignore_data_skip:
@@ -245,8 +295,8 @@ class Resumption:
         epoch, steps = divmod(step, max(1, -(-self._length // accumulation)))
         return epoch, steps * accumulation
 
-    def _has_ended(self) -> bool:
-        return self._state.global_step >= self._state.max_steps or any(
+    def _has_ended(self, max_steps: int) -> bool:
+        return self._state.global_step >= max_steps or any(
             isinstance(callback, EarlyStoppingCallback)
             and callback.early_stopping_patience_counter >= callback.early_stopping_patience > 0
             for callback in self._trainer.callback_handler.callbacks
@@ -254,19 +304,17 @@ class Resumption:
 
     def _return_to(self, checkpoint: Path) -> list[str]:
         """Prepare to continue at the saved position; return why that may not be exact."""
-        position, file = self._position, self._file(checkpoint)
-        try:
-            saved = DataPosition(**json.loads(file.read_text()))
-        except (OSError, ValueError, TypeError):
-            saved = None
+        position = self._position
+        saved = self._read_position(checkpoint)
         # Ranks that skipped different numbers of batches would deadlock.
         if not all(hvd.allgather_object(saved is not None and saved.batching == position.batching)):
             if saved is not None and saved.batching != position.batching:
-                return [
-                    "the world size, batch size and gradient accumulation steps were "
-                    f"{saved.batching} and are now {position.batching}, so samples are repeated or "
-                    "skipped"
-                ]
+                before, now = _global_batches(saved, position)
+                if before != now:
+                    return ["the global batch has changed, so samples are repeated or skipped"]
+                # The Trainer's default sampler derives its order from the epoch alone.
+                if any(hasattr(x, "set_epoch") for _, x in _samplers(self._loader)):
+                    return saved.inexact + self._loader_causes(saved)
             return ["it does not record the order of the samples, which may therefore change"]
         assert saved is not None
         if (saved.epoch, saved.batches) != (position.epoch, position.batches):
@@ -312,6 +360,13 @@ class Resumption:
             run_epoch(**{**arguments, **start, "epoch": self._position.epoch})
 
         return wrap_epochs(self._trainer, run_from_position)
+
+
+def _global_batches(saved: DataPosition, own: DataPosition) -> tuple[int, int]:
+    """Return the global batch of each position, as far as both record it."""
+    if saved.global_batch and own.global_batch:
+        return saved.global_batch, own.global_batch
+    return math.prod(saved.batching), math.prod(own.batching)
 
 
 # --- the state that determines the order of an epoch's samples ---------------------------
