@@ -13,6 +13,7 @@ import tensorflow as tf
 import hpc_dl.tensorflow as hvd
 from hpc_dl.checkpoint import Checkpointer
 from hpc_dl.checkpoint.parts import part_of
+from hpc_dl.checkpoint.state.tracked import TrackedObjects
 from hpc_dl.compress import policy_of
 from hpc_dl.errors import CheckpointError
 
@@ -143,6 +144,14 @@ def test_another_object_is_rejected_and_unclaimed_values_are_reported(folder, ca
     assert "1 restored values, such as 'b'" in caplog.text
     with tf.Graph().as_default(), pytest.raises(CheckpointError, match="Saver"):
         part_of("old", tf.Variable(1.0))
+
+
+def test_an_object_with_an_iterator_is_a_position_that_another_world_size_refuses():
+    tracked = TrackedObjects()
+    batches = iter(tf.data.Dataset.range(5))
+    tracked.add({"plain": tf.train.Checkpoint(step=tf.Variable(0))})
+    tracked.add({"state": tf.train.Checkpoint(batches=batches)})
+    assert tracked.data_sources() == ["state"]
 
 
 def test_an_iterator_restarts_on_another_number_of_ranks(folder, caplog):

@@ -154,6 +154,11 @@ class TrackablePart(LibraryPart):
         paths = [path for path, x in self._descendants() if isinstance(x, _ITERATORS)]
         return "|".join(map(re.escape, paths)) if paths else None
 
+    @property
+    def is_data_position(self) -> bool:
+        """Whether the object holds an iterator, which only the same world size can continue."""
+        return any(isinstance(x, _ITERATORS) for _, x in self._descendants())
+
     def named_parameters(self) -> Sequence[tuple[str, Any]]:
         """Return the trainable variables by path."""
         # This is called in every step, and a walk takes milliseconds. Variables appear early on.
