@@ -287,7 +287,8 @@ def _name_experiment(directory: Path, facts: Mapping[str, Any], outputs: Iterabl
 @unwatched_files()
 def _note_outputs(directory: Path, process: int) -> None:
     """Exempt the files that the script has written since its last save, such as its results."""
-    if os.getpid() == process and (written := sources.written_files()):
+    # The manifests are JSON files too, and would add an entry for every save.
+    if os.getpid() == process and (written := sources.written_files(outside=directory)):
         last = read_object(directory / EXPERIMENT)
         if last and not written.issubset(outputs := last.get("outputs", ())):
             _name_experiment(directory, last, written.union(outputs))

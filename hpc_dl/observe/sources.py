@@ -75,12 +75,19 @@ def source_checksums(also: Iterable[str] = ()) -> dict[str, int]:
     return {name: checksum for name, checksum in checksums.items() if checksum is not None}
 
 
-def written_files() -> set[str]:
-    """Return the names of the files that this process has both read and written."""
+def written_files(outside: Path | None = None) -> set[str]:
+    """Return the names of the files that this process has both read and written.
+
+    Args:
+        outside: A directory whose files to leave out.
+    """
     file = current_program().file
     if file is None:
         return set()
-    return {_name(path, _home(file)) for path in observed.written.intersection(list(observed.read))}
+    paths = observed.written.intersection(list(observed.read))
+    if outside is not None:
+        paths = {path for path in paths if not Path(path).is_relative_to(outside)}
+    return {_name(path, _home(file)) for path in paths}
 
 
 @cache

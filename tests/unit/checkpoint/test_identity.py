@@ -223,6 +223,8 @@ def test_a_real_script_is_compared_by_its_inputs_and_not_by_its_outputs():
         )
         assert done.returncode == code, done.stderr
     assert "differs in config.yaml." in done.stderr
+    outputs = json.loads(Path("checkpoints", identity.EXPERIMENT).read_text())["outputs"]
+    assert outputs == ["early.json", "late.json"]
 
 
 @pytest.mark.needs("torch")

@@ -242,3 +242,15 @@ def test_a_checkpointer_that_has_not_restored_refuses_to_train(tmp_path, monkeyp
     with Checkpointer(tmp_path).track(model=linear()) as checkpoint:
         checkpoint.step()
     assert steps_of(tmp_path)[0] == 1
+
+
+@pytest.mark.parametrize("async_save", [False, True])
+def test_a_saved_buffer_can_still_take_its_shape(tmp_path, async_save):
+    """The observers of quantization-aware training resize theirs in the first forward pass."""
+    model = linear()
+    model.register_buffer("minimum", torch.tensor([]))
+    model.register_buffer("scale", torch.ones(1))
+    with Checkpointer(tmp_path, async_save=async_save).track(model=model) as checkpoint:
+        checkpoint.restore()
+        checkpoint.save(0)
+        assert [len(buffer.resize_(3).fill_(1)) for buffer in model.buffers()] == [3, 3]
