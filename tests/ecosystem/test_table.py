@@ -35,7 +35,7 @@ def documented():
 EXPECTED = documented()
 #: What each refusal and warning must say.
 REASONS = {
-    ("torchdata", "resized"): "may skip or repeat samples",
+    ("torchdata", "resized"): "would skip or repeat samples",
     ("schedulefree", "shard"): "Remove shard=",
     ("schedulefree", "diloco"): "strategy='allreduce'",
     ("heavyball", "shard"): "Remove shard=",

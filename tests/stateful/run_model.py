@@ -1,4 +1,4 @@
-"""What docs/submit.md, recovery.md and reference/resuming.md promise about runs, as plain data."""
+"""What docs/submit.md, recovery.md and checkpoints.md promise about runs, as plain data."""
 
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
