@@ -48,7 +48,7 @@ def warned(caplog):
     """Return a function that collects all ranks' warnings about batches and losses."""
 
     def warned():
-        sources = ("batch_means", "loss_check", "microbatches", "model")
+        sources = ("batch_means", "loss_check", "microbatches")
         own = [record.getMessage() for record in caplog.records if record.module in sources]
         return " ".join(itertools.chain(*hvd.allgather_object(own)))
 
@@ -182,17 +182,13 @@ def test_bad_batches_and_inexact_losses_are_reported(warned):
     ]:
         with pytest.raises(OptionError, match=message):
             call(batch)
-    net = Net(mean)
-    net.blocks[0].append(nn.BatchNorm1d(6))
-    hvd.parallelize(net, microbatches=2).step(whole)
-    assert "BatchNorm1d normalizes each micro-batch" in warned()
     if hvd.size() == 1:
         return
     for evaluated in (whole, [whole, whole]):
         with pytest.raises(MismatchError, match=r"evaluate\(loader\)"):
             model.step(whole) if hvd.rank() else model.evaluate(evaluated)
     hvd.parallelize(Net(mean if hvd.rank() else several)).step(whole)
-    assert "the ranks' losses consist of different means" in warned()
+    assert "different means on different ranks" in warned()
 
 
 @pytest.mark.slow

@@ -7,6 +7,7 @@ import logging
 import weakref
 from collections import UserDict, deque
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -445,24 +446,74 @@ def test_masked_losses_equal_those_of_one_process(caplog):
     assert_same_gradients(stage, alone)
 
 
-def test_masked_losses_that_cannot_be_weighted_log_a_warning(caplog):
+TABLE = torch.arange(1.0, WIDTH + 1)
+UNWEIGHTED_LOSSES = {
+    "len": lambda y, t: y[t >= 0].sum() / len(y[t >= 0]),
+    "cat": lambda y, t: torch.cat([y[t == 0], y[t > 0]]).mean(),
+    "unique": lambda y, t: sum(y[t == t.unique()[i]].mean() for i in (0, 1)),
+    "table": lambda y, t: errors(y, t).sum() / TABLE[t.clamp(min=0)].sum(),
+    "confident": lambda y, t: (y * (y > 0)).sum() / (y > 0).sum(),
+    "halves": lambda y, t: cross_entropy(y.chunk(2)[0].transpose(1, 2), t.chunk(2)[0]),
+    "sum and Dice": lambda y, t: errors(y, t).sum() / 1e3 + y.square().sum() / y.sigmoid().sum(),
+}
+
+
+@pytest.mark.system
+def test_masked_losses_that_cannot_be_weighted_are_refused():
     x, labels = batch(0)
-    labels[:, 0], labels[:, 1], weights = 0, 1, torch.arange(1.0, WIDTH + 1)
-    losses = {
-        "len": lambda y, t: y[t >= 0].sum() / len(y[t >= 0]),
-        "cat": lambda y, t: torch.cat([y[t == 0], y[t > 0]]).mean(),
-        "unique": lambda y, t: sum(y[t == t.unique()[i]].mean() for i in (0, 1)),
-        "table": lambda y, t: errors(y, t).sum() / (weights[t.clamp(min=0)].sum() + 1e-3),
-    }
-    silent = []
-    for name, loss_fn in losses.items():
-        caplog.clear()
-        _, stage = both(Stack, x)
-        with caplog.at_level(logging.WARNING, "hpc_dl"):
+    labels[:, 0] = 0
+    labels[:, 1] = 1
+    _, stage = both(Stack, x)
+    accepted = []
+    for name, loss_fn in UNWEIGHTED_LOSSES.items():
+        with suppress(UnsupportedError):
             stage.step(x, labels, loss_fn)
-        if not any(hvd.allgather_object("without weighting" in caplog.text)):
-            silent.append(name)
-    assert not silent
+            accepted.append(name)
+    assert not accepted
+
+
+@pytest.mark.system
+def test_exact_losses_that_resemble_refused_ones_are_accepted():
+    x, labels = batch(0)
+    labels[:, 0] = 0
+    alone, stage = both(Stack, x)
+    count = (labels >= 0).sum().item()
+
+    def sum_and_mean(y, t, parts=stage.microbatches):
+        return tokens_loss(y, t, reduction="sum") / (count / parts) + squares(y, t)
+
+    def weighted_and_mean(y, t, parts=stage.microbatches):
+        return tokens_loss(y, t) * (t >= 0).sum() / (count / parts) + squares(y, t)
+
+    def equal_selections(y, t, parts=None):
+        first = y[:, 0][t[:, 0] == 0]
+        return first.sum() / len(first)
+
+    def own_count(y, t, parts=None):  # the remedy for a mask that the model computes
+        return ((y * (y > 0)).sum((1, 2)) / (y > 0).sum((1, 2)).clamp(min=1)).mean()
+
+    for loss_fn in (sum_and_mean, equal_selections, own_count, weighted_and_mean):
+        expected = loss_fn(alone(x), labels, parts=1)
+        expected.backward()
+        torch.testing.assert_close(stage.step(x, labels, loss_fn), expected.detach())
+    assert_same_gradients(stage, alone)
+
+
+class SumAndMean(Stack):
+    def forward(self, x, labels, average_count):
+        y = super().forward(x)
+        return Output(tokens_loss(y, labels, reduction="sum") / average_count + y.mean(), y)
+
+
+def test_a_model_may_add_a_mean_to_a_sum_that_it_divides_itself():
+    x, labels = batch(0)
+    count = (labels >= 0).sum().item()
+    inputs = {"x": x, "labels": labels, "average_count": count / (2 * hvd.size())}
+    alone, stage = both(SumAndMean, inputs)
+    expected = alone(x, labels, count).loss
+    expected.backward()
+    torch.testing.assert_close(stage.step(inputs), expected.detach())
+    assert_same_gradients(stage, alone)
 
 
 def counted_in_python(y, labels):

@@ -1,6 +1,5 @@
 """`ParallelModel`, which scripts train with the same loop under every layout."""
 
-import logging
 import os
 import re
 from collections.abc import Iterable, Iterator, Mapping
@@ -13,7 +12,6 @@ import torch
 from torch import nn
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import FSDPModule
-from torch.nn.modules.batchnorm import _BatchNorm
 
 from hpc_dl.errors import OptionError
 from hpc_dl.torch.ddp.comm_hook import CommHookState
@@ -25,7 +23,6 @@ from hpc_dl.torch.parallel.saving import Tokenizer, save_pretrained
 from hpc_dl.torch.pipelining.runtime import Pipeline
 from hpc_dl.world import Mesh
 
-log = logging.getLogger("hpc_dl")
 Batch = Mapping[str, Any]
 
 
@@ -70,7 +67,6 @@ class ParallelModel:
         self._casts_inputs = cast_inputs
         # FSDP puts unsharded parameters into the modules while they are in use.
         self._named = list(pipeline.named_parameters())
-        self._checks_batch_norm = pipeline.microbatches * self.mesh.data_size > 1
 
     def step(self, batch: Batch, scaler: torch.amp.GradScaler | None = None) -> torch.Tensor:
         """Run forward and backward on this rank's batch, and accumulate the reduced gradients.
@@ -78,6 +74,15 @@ class ParallelModel:
         Micro-batches and data-parallel ranks are weighted by their numbers of labels, so the
         gradients are those of the mean loss over the global batch. A rank's batch may have any
         number of samples, even none.
+
+        That applies to ``cross_entropy``, ``nll_loss``, ``total / mask.sum()`` and
+        ``losses[mask].mean()``, if the labels or the mask follow from the batch alone. Any other
+        loss is weighted by the numbers of samples. As with DDP and gradient accumulation, batch
+        normalization and a contrastive loss see one micro-batch at a time.
+
+        Above 2**27 logits per micro-batch, a language model's loss is computed in chunks, at the
+        cost of one more forward pass of the output layer. A custom ``forward`` or loss prevents
+        that, as does a hook or LoRA on that layer.
 
         Args:
             batch: the model's keyword inputs, such as ``input_ids`` and ``labels``, on any device.
@@ -91,9 +96,6 @@ class ParallelModel:
             OptionError: no rank has a sample, or the model returns no loss.
         """
         inputs = self._inputs(batch)
-        if self._checks_batch_norm:
-            self._checks_batch_norm = False
-            self._warn_of_batch_norm()
         with self._same_dropout(), chunked_loss(self.module), self._checking_blocks():
             return self._pipeline.step(inputs, scaler=scaler)
 
@@ -122,17 +124,6 @@ class ParallelModel:
                         "of this operation, or pass cast_inputs=True to round all inputs"
                     )
             raise
-
-    def _warn_of_batch_norm(self) -> None:
-        norms = [m for m in self._modules if isinstance(m, _BatchNorm) and m.training]
-        if self._pipeline.microbatches == 1:
-            norms = [m for m in norms if "Sync" not in type(m).__name__]
-        if norms and self.mesh.data_rank == 0:
-            log.warning(
-                "%s normalizes each micro-batch of each rank separately, so the gradients differ "
-                "from those of one process. LayerNorm and GroupNorm do not depend on the layout",
-                type(norms[0]).__name__,
-            )
 
     def evaluate(self, batch: Batch | Iterable[Batch]) -> torch.Tensor:
         """Return the loss of the global batch, in evaluation mode and without gradients.

@@ -47,9 +47,6 @@ _GUARDS = {
     *("clamp", "clamp_", "clamp_min", "clamp_min_", "clip", "maximum"),
 }
 _CONCATENATIONS = {"cat", "concat", "concatenate"}
-_SIZES = {"__len__", "numel", "nelement", "size"}
-_GET_SHAPE = torch.Tensor.shape.__get__  # type: ignore[attr-defined]
-_FROM_MODEL = "the labels or the mask of a loss are random or depend on more than the batch"
 _SPLITS = {"unbind": 1, "select": 1, "narrow": 1, "split": 2, "chunk": 2}  # position of ``dim``
 
 #: Returns the denominator of a mean, given its labels or its mask.
@@ -146,20 +143,10 @@ class BatchMeans(TorchFunctionMode):
         self._from_model = WeakIdKeyDictionary()
         self._masks = WeakIdKeyDictionary()
         """The boolean mask that has selected the rows of a tensor."""
-        self._selected_sums = WeakIdKeyDictionary()
-        """For a sum of selected rows, the number of these rows and of their elements."""
-        self._inexact = WeakIdKeyDictionary()
-        """The reason why a mean of a tensor, or a quotient by a scalar, cannot be weighted."""
-        self._has_read_size = False
         self._is_training = torch.is_grad_enabled()
         self._means = 0
         self._has_read_count = False
         self.is_reweighted = False
-
-    @property
-    def has_warned(self) -> bool:
-        """Whether a loss that cannot be weighted has been reported."""
-        return bool(self._warned)
 
     def begin(
         self,
@@ -226,7 +213,7 @@ class BatchMeans(TorchFunctionMode):
             return self._round <= self._rounds[self._is_training]
         arrived = int(total(torch.tensor(kinds, dtype=torch.int64, device="cpu")).max())
         if 0 < arrived < self._ranks:
-            self.warn("the ranks' losses consist of different means")
+            self.warn("the loss consists of different means on different ranks")
         if not arrived:
             self._rounds[self._is_training] = max(self._round - 1, 1)
         return arrived > 0
@@ -255,8 +242,6 @@ class BatchMeans(TorchFunctionMode):
                 result = func(*args, **kwargs)
                 return self._selected(_Op(func, args, kwargs, [result], []), result)
             return self._label_loss(func, args, kwargs)
-        if self._masks and (name in _SIZES or func == _GET_SHAPE) and args:
-            self._has_read_size |= args[0] in self._masks
         if name in _DIVISIONS | _PRODUCTS and len(args) == 2:
             args = self._scaled(name, args)
         elif name in _TO_PYTHON and self.on_product is not None:
@@ -264,7 +249,6 @@ class BatchMeans(TorchFunctionMode):
         result = func(*args, **kwargs)
         op = _Op(func, args, kwargs, tensors_of(result), mutated(func, args, kwargs))
         self._record(op)
-        self._note_unknown_count(op)
         return self._selected(op, result)
 
     # --- the means ------------------------------------------------------------------------
@@ -290,38 +274,19 @@ class BatchMeans(TorchFunctionMode):
         if (mask := op.mask) is not None:
             self._masks[result] = mask
             return result
-        if not self._masks and not self._inexact:
+        if not self._masks:
+            return result
+        rows = next((x for x in op.inputs if x in self._masks), None)
+        if rows is None:
             return result
         is_mean = op.name == "mean" or op.kwargs.get("reduction") in ("mean", "batchmean")
-        is_mean = is_mean and self._is_loss(result)
-        rows = next((x for x in op.inputs if x in self._masks), None)
-        joined = next((x for x in op.inputs if x.ndim and x in self._inexact), None)
-        if joined is not None and is_mean:
-            self.warn(self._inexact[joined])
-        elif joined is not None and result.shape[:1] == joined.shape[:1]:
-            self._inexact[result] = self._inexact[joined]
-        elif rows is None:
-            return result
-        elif is_mean:
+        if is_mean and self._is_loss(result):
             return self._weighted(result, self._masks[rows], torch.sum)
-        elif op.name in _CONCATENATIONS and not op.dim(1):
-            self._inexact[result] = "a loss is the mean of several concatenated selections"
-        elif result.shape[:1] == rows.shape[:1] or result.shape == (rows.numel(),):
+        if op.name in _CONCATENATIONS and not op.dim(1):  # No single mask selects these rows.
+            return result
+        if result.shape[:1] == rows.shape[:1] or result.shape == (rows.numel(),):
             self._masks[result] = self._masks[rows]
-        elif rows.ndim and self._is_loss(result):
-            self._selected_sums[result] = len(rows), rows.numel()
         return result
-
-    def _note_unknown_count(self, op: _Op) -> None:
-        """Follow the counts that cannot be derived for the other micro-batches."""
-        if op.name not in _COUNTS and not (op.name in _GUARDS and self._inexact):
-            return
-        for x in op.outputs:
-            if x.ndim or x.requires_grad or not self._is_training or isinstance(x, FakeTensor):
-                continue
-            is_unknown = op.name in _COUNTS and self._depends_on_model(x)
-            if is_unknown or any(y in self._inexact for y in op.inputs):
-                self._inexact[x] = _FROM_MODEL
 
     def _weighted(
         self, loss: torch.Tensor, labels: torch.Tensor, count: Count, is_label_loss: bool = False
@@ -362,7 +327,7 @@ class BatchMeans(TorchFunctionMode):
         kinds = is_label_loss, not is_label_loss
         if self._sum is None or not self._has_round(self._sum, kinds):
             if self._is_global:
-                self.warn("a loss has a mean that it did not have in the first micro-batch")
+                self.warn("the loss has a mean that it did not have in the first micro-batch")
             return estimate
         # The other entries count the replicas that have arrived at a mean of each kind.
         found = self._sum(torch.stack([total, *(torch.full_like(total, x) for x in kinds)]))
@@ -377,17 +342,11 @@ class BatchMeans(TorchFunctionMode):
             return args
         is_count = self._is_batch_scalar(factor)
         is_number = isinstance(factor, int | float)
-        if name in _DIVISIONS:
-            if is_count and (parts := self._denominator(factor)) is not None:
-                whole = self._whole(factor, *parts)
-                return args if whole is None else (loss, whole)
-            if isinstance(factor, torch.Tensor) and not factor.ndim and factor in self._inexact:
-                self.warn(self._inexact[factor])
-            elif is_number and self._has_read_size and factor in self._selected_sums.get(loss, ()):
-                self.warn("a loss is divided by the length of x[mask] rather than by mask.sum()")
+        if name in _DIVISIONS and is_count and (parts := self._denominator(factor)) is not None:
+            whole = self._whole(factor, *parts)
+            return args if whole is None else (loss, whole)
         if self.on_product is not None and (is_count or (is_number and self._has_read_count)):
             self.is_enabled = False
-            self.warn("loss_fn scales the loss by a number that it computes from the micro-batch")
         return args
 
     def _denominator(self, x: torch.Tensor) -> tuple[list[_Op], list[_Op]] | None:
@@ -427,16 +386,12 @@ class BatchMeans(TorchFunctionMode):
     def _total(self, x: torch.Tensor, count: Count) -> torch.Tensor | None:
         """Return the sum of ``count(x)`` over all micro-batches, or None if it is not known."""
         if self._depends_on_model(x):
-            self.warn(_FROM_MODEL)
             return None
         ops = self._history(x)
         if not (leaves := self._leaves_in(x, ops)):
             return None
-        if any(op.selects_samples(len(self._leaves[0])) for op in ops):
-            self.warn("a loss is computed for a part of each micro-batch")
-            return None
-        if any("unique" in op.name for op in ops):
-            self.warn("a loss is computed for the unique values in each micro-batch")
+        # For another micro-batch, a replay would select the wrong samples or labels.
+        if any(op.selects_samples(len(self._leaves[0])) or "unique" in op.name for op in ops):
             return None
         # A loss function may skip means, such as those of the classes that a micro-batch lacks.
         self._means += 1
@@ -452,30 +407,22 @@ class BatchMeans(TorchFunctionMode):
                     values = {id(self._leaves[i]): other[i].clone() for i in leaves}
                     counts.append(count(_replay(ops, values)[id(x)]))
                 self._totals[key] = torch.stack(counts).sum()
-            except (RuntimeError, IndexError) as error:
-                self.warn(f"the labels of the other micro-batches cannot be derived ({error})")
+            except (RuntimeError, IndexError):
                 self._totals[key] = None
         self.is_reweighted |= self._totals[key] is not None
         return self._totals[key]
 
     def warn(self, reason: str) -> None:
-        """Report once that a loss cannot be weighted."""
+        """Report once that a model's own loss, which `LossCheck` cannot repeat, is not weighted."""
         is_split = len(self._batch) > 1 or (self._is_global and self._ranks > 1)
         if reason in self._warned or not is_split:
             return
         self._warned.add(reason)
-        if self._is_global:
-            log.warning(
-                "parallelize: %s, so ranks and micro-batches are weighted by their numbers of "
-                "samples, not of labels. That is exact only for a mean over samples of one size",
-                reason,
-            )
-        else:
-            log.warning(
-                "pipeline: %s, so the micro-batches' losses are averaged without weighting them by "
-                "their numbers of labels",
-                reason,
-            )
+        log.warning(
+            "%s, so it is weighted by the numbers of samples, not of labels, as in gradient "
+            "accumulation. That is exact only for a mean over samples of one size",
+            reason,
+        )
 
     # --- the recorded operations ----------------------------------------------------------
 

@@ -169,6 +169,12 @@ def first_microbatches(batch: Any, count: int, microbatches: int) -> Any:
     return with_share_of_count(found, microbatches / count)
 
 
+def repeated(batch: Any, count: int) -> Any:
+    """Return the concatenation of ``count`` copies of a batch."""
+    found = map_tensors(lambda x: torch.cat([x] * count) if x.ndim else x, batch)
+    return with_share_of_count(found, 1 / count)
+
+
 def check_target(x: Any, target: Any) -> None:
     """Check that the targets match the batch, before any rank waits for another.
 

@@ -4,6 +4,7 @@
 the split into micro-batches, by recomputing it from copies of the last stage's outputs. It waits
 for the device, so it runs only in steps 1, 10, 100 and so on of each loss function. The steps and
 the number of calls are the same on all replicas, since a loss function may contain collectives.
+Only a loss that is about to be refused gets further calls.
 """
 
 import logging
@@ -12,7 +13,7 @@ import random
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import nullcontext
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -21,7 +22,7 @@ from hpc_dl.errors import UnsupportedError
 from hpc_dl.torch.pipelining.batch_means import BatchMeans
 from hpc_dl.torch.pipelining.construction import rng_rewinder
 from hpc_dl.torch.pipelining.forward_pass import ForwardPass, ForwardTrace, Inputs
-from hpc_dl.torch.pipelining.layout import divide, first_microbatches, tensors_in
+from hpc_dl.torch.pipelining.layout import divide, first_microbatches, repeated, tensors_in
 from hpc_dl.torch.pipelining.outputs import all_tensors, computed, join, map_leaves
 from hpc_dl.torch.pipelining.side_effects import ObjectSnapshot
 from hpc_dl.torch.pipelining.tracing import TensorSource, rng_states
@@ -40,9 +41,13 @@ _TOLERANCE = 1e-3
 _HALF_TOLERANCE = 5e-2
 _AVERAGED = "it is averaged over the micro-batches, as in gradient accumulation"
 _REMEDY = (
-    "To match one process, divide a sum by mask.sum() outside of torch.compile. Compute a loss "
-    "that compares samples, such as a contrastive one, within groups of a fixed size that divides "
-    "a micro-batch, and return the mean of the groups"
+    "To match one process, divide a sum by mask.sum() outside of torch.compile, with a mask that "
+    "follows from the batch alone. Otherwise, as for Dice or a contrastive loss, compute the loss "
+    "for each sample, or for groups of a fixed size that divides a micro-batch, and return the mean"
+)
+_SELF_WEIGHTED = (
+    ". This loss_fn computes a count from the batch and then scales the loss, so it is expected to "
+    "weight the micro-batches itself. If it should not, count outside of loss_fn"
 )
 #: The last step in which a different loss is an error. Later, that would lose the work since the
 #: last checkpoint, and a gradient near its minimum may differ by rounding alone.
@@ -55,6 +60,22 @@ class _UncheckedError(Exception):
 
 class _DifferentLossError(Exception):
     """Raised, with the message for the user, if the loss is not that of the full batch."""
+
+
+class _Result(NamedTuple):
+    """A loss, and its gradients with respect to the model's outputs."""
+
+    loss: float
+    gradients: Sequence[torch.Tensor]
+
+    def is_close(self, expected: "_Result", tolerance: float, factor: float = 1.0) -> bool:
+        """Return whether ``factor`` times this result matches another, to a relative tolerance."""
+        # Early in training all samples have similar losses, so the gradients are more sensitive.
+        pairs = zip(self.gradients, expected.gradients, strict=True)
+        error = _norm(factor * a - b for a, b in pairs)
+        if error > tolerance * _norm(expected.gradients):  # False for the NaN of an overflow
+            return False
+        return math.isclose(factor * self.loss, expected.loss, rel_tol=tolerance, abs_tol=1e-5)
 
 
 class LossCheck:
@@ -201,6 +222,9 @@ class LossCheck:
         parts = [map_leaves(self._leaf, kept.pop(i)) for i in range(count)]
         x, target = (first_microbatches(b, count, self._microbatches) for b in (x, target))
         leaves = [leaf for leaf in all_tensors(parts) if leaf.requires_grad]
+        batches = list(zip(divide(x, count), divide(target, count), strict=True))
+        with torch.compiler.set_stance("force_eager"):
+            full = forward.retrace(Inputs(x)) if trace and forward else None
 
         def evaluate(trace: ForwardTrace | None, output: Any, x: Any, target: Any) -> torch.Tensor:
             if trace and forward:
@@ -208,26 +232,35 @@ class LossCheck:
             loss: torch.Tensor = computed(loss_fn(output, target), "loss_fn").reshape(())
             return loss
 
-        batches = list(zip(divide(x, count), divide(target, count), strict=True))
-        self._means.begin([tensors_in(x) + tensors_in(target) for x, target in batches])
-        averaged, gradients = 0.0, list[torch.Tensor]()
-        for number, batch in enumerate(batches):
-            with self._means.microbatch(number):
-                loss = evaluate(trace, _cloned(parts[number]), *batch)
-            # One backward pass each, so that only one micro-batch's activations exist at a time.
-            own = [leaf for leaf in all_tensors(parts[number]) if leaf.requires_grad]
-            value, found = _with_gradients(loss, own, 1 / count)
-            averaged, gradients = averaged + value / count, [*gradients, *found]
-            state.restore(compare=False)
+        def evaluate_joined(pieces: Sequence[Any], x: Any, target: Any) -> torch.Tensor:
+            if full is None:
+                return evaluate(None, join(pieces), x, target)
+            values = {s: _merge([y[s] for y in pieces], full.result(s)) for s in pieces[0]}
+            return evaluate(full, values, x, target)
+
+        def average(is_repeated: bool) -> _Result:
+            self._means.begin([tensors_in(x) + tensors_in(target) for x, target in batches])
+            total = 0.0
+            gradients: list[torch.Tensor] = []
+            for number, (part, batch) in enumerate(zip(parts, batches, strict=True)):
+                with self._means.microbatch(number):
+                    if is_repeated:
+                        loss = evaluate_joined([part] * count, *(repeated(y, count) for y in batch))
+                    else:
+                        loss = evaluate(trace, _cloned(part), *batch)
+                # One backward pass each, so that only one of these graphs exists at a time.
+                own = [leaf for leaf in all_tensors(part) if leaf.requires_grad]
+                value, found = _with_gradients(loss, own, 1 / count)
+                total += value / count
+                gradients += found
+                state.restore(compare=False)
+            return _Result(total, gradients)
+
+        averaged = average(is_repeated=False)
         with torch.compiler.set_stance("force_eager"):  # Another shape would recompile the loss.
-            if trace and forward:
-                full = forward.retrace(Inputs(x))
-                values = {s: _merge([part[s] for part in parts], full.result(s)) for s in parts[0]}
-                loss = evaluate(full, values, x, target)
-            else:
-                loss = evaluate(trace, join(parts), x, target)
-            expected, expected_gradients = _with_gradients(loss, leaves)
-        if self._means.has_warned or not math.isfinite(expected):
+            loss = evaluate_joined(parts, x, target)
+            expected = _with_gradients(loss, leaves)
+        if not math.isfinite(expected.loss):
             return
         if state.has_drawn or before != _random_state(self._device):
             raise _UncheckedError("it draws random numbers")
@@ -235,29 +268,30 @@ class LossCheck:
             y.element_size() < 4 for y in (loss, *leaves)
         )
         tolerance = _HALF_TOLERANCE if is_half else _TOLERANCE
-        # Early in training all samples have similar losses, so the gradients are more sensitive.
-        error = _norm(a - b for a, b in zip(gradients, expected_gradients, strict=True))
-        is_close = error <= tolerance * _norm(expected_gradients) or math.isnan(error)
-        if not (is_close and math.isclose(averaged, expected, rel_tol=tolerance, abs_tol=1e-5)):
-            finding = (
-                f"the loss or its gradient depends on the split into micro-batches: {count} of "
-                f"them average to {averaged:.6g}, and their concatenation has the loss "
-                f"{expected:.6g}"
-            )
-            # A sum looks the same as one that the script has divided by a constant, which is exact.
-            pairs = zip(gradients, expected_gradients, strict=True)
-            is_sum = _norm(count * a - b for a, b in pairs) <= tolerance * _norm(expected_gradients)
-            is_sum &= math.isclose(count * averaged, expected, rel_tol=tolerance, abs_tol=1e-5)
-            if self._is_starting and not is_sum:
-                raise _DifferentLossError(f"{finding}. {_REMEDY}")
-            self._warn(
-                "differs",
-                f"{finding}; {_AVERAGED}. {_REMEDY}. If you already divide a sum by the average "
-                "count of the micro-batches, the result is exact and this warning is harmless",
-            )
-        elif trace:
-            used = {id(y) for y, g in zip(leaves, expected_gradients, strict=True) if g.any()}
-            _refuse_scalars_of_layers(trace, [s for s, y in parts[0].items() if id(y) in used])
+        if averaged.is_close(expected, tolerance):
+            if trace:
+                used = {id(y) for y, g in zip(leaves, expected.gradients, strict=True) if g.any()}
+                _refuse_scalars_of_layers(trace, [s for s, y in parts[0].items() if id(y) in used])
+            return
+        finding = (
+            f"the loss or its gradient depends on the split into micro-batches: {count} of them "
+            f"average to {averaged.loss:.6g}, and their concatenation has the loss "
+            f"{expected.loss:.6g}"
+        )
+        remedy = _REMEDY if self._means.is_enabled else _REMEDY + _SELF_WEIGHTED
+        # A sum looks the same as one that the script has divided by a constant, which is exact.
+        if self._is_starting and not averaged.is_close(expected, tolerance, factor=count):
+            # The loss may also add such a sum to a mean. Repeating each micro-batch to the size of
+            # the batch multiplies the sum by `count`, and leaves the mean unchanged. A compiled
+            # loss stays compiled here, because `BatchMeans` would reweight it in eager mode.
+            state.restore(compare=False)
+            if not average(is_repeated=True).is_close(expected, tolerance):
+                raise _DifferentLossError(f"{finding}. {remedy}")
+        self._warn(
+            "differs",
+            f"{finding}; {_AVERAGED}. {remedy}. If you already divide a sum by the average count "
+            "of the micro-batches, the result is exact and this warning is harmless",
+        )
 
     def _warn(self, kind: str, message: str) -> None:
         if kind not in self._warned:
@@ -289,11 +323,11 @@ def _random_state(device: torch.device) -> list[Any]:
 
 def _with_gradients(
     loss: torch.Tensor, leaves: Sequence[torch.Tensor], weight: float = 1.0
-) -> tuple[float, Sequence[torch.Tensor]]:
+) -> _Result:
     """Return the value of a loss, and the gradients of its product with ``weight``."""
     if not leaves or not loss.requires_grad:
-        return loss.item(), [torch.zeros_like(leaf) for leaf in leaves]
-    return loss.item(), torch.autograd.grad(loss * weight, leaves, materialize_grads=True)
+        return _Result(loss.item(), [torch.zeros_like(leaf) for leaf in leaves])
+    return _Result(loss.item(), torch.autograd.grad(loss * weight, leaves, materialize_grads=True))
 
 
 def _norm(tensors: Iterable[torch.Tensor]) -> float:

@@ -137,11 +137,13 @@ class Pipeline:
         ``mesh.data_size``.
 
         In steps 1, 10, 100 and so on, the last stage checks the loss. It compares the average over
-        the micro-batches with the loss of their concatenation. A difference in step 1 or 10 is an
-        error, unless the loss is a sum, which is exact if you divide it by the average count of
-        the micro-batches. Any other difference, or a failure to compare, logs a warning. The check
-        waits for the device, and calls ``loss_fn`` a few more times. What those calls change in
-        variables and random number generators is undone, but what they print or log is not.
+        as many micro-batches as fit in 256 MiB, and at least two, with the loss of their
+        concatenation. A difference in step 1 or 10 is an error, unless it comes from a sum, which
+        is exact if you divide it by the average count of the micro-batches. Any other difference,
+        or a failure to compare, logs a warning. The check waits for the device, and calls
+        ``loss_fn`` a few more times. What those calls change in variables and random number
+        generators is undone, but what they print or log is not. A loss that a layer or a language
+        model computes itself is not checked.
 
         The load-balancing loss of a mixture of experts is that of the full batch, which costs one
         more forward pass without gradients. A gradient that a layer injects with a custom autograd
