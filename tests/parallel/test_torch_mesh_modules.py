@@ -307,6 +307,29 @@ def test_a_recomputed_backbone_runs_without_its_cache():
         loss.backward()
 
 
+def test_a_block_that_only_returns_its_keys_may_be_recomputed():
+    class Block(nn.Linear):
+        def forward(self, x, use_cache):
+            keys = super().forward(x)
+            return keys.tanh(), keys if use_cache else None
+
+    class Model(nn.Module):
+        def __init__(self):
+            super().__init__()
+            torch.manual_seed(0)
+            self.blocks = nn.ModuleList([Block(4, 4)])
+
+        def forward(self, x):
+            return {"loss": self.blocks[0](x, use_cache=True)[0].mean()}
+
+    plain = Model()
+    model = hvd.parallelize(Model(), activation_checkpointing=True, device="cpu")
+    for each in (plain, model):
+        each(x=torch.ones(2, 4))["loss"].backward()
+    for ours, theirs in zip(model.parameters(), plain.parameters(), strict=True):
+        torch.testing.assert_close(whole(ours.grad), theirs.grad)
+
+
 class Normalized(nn.Module):
     def __init__(self):
         super().__init__()

@@ -344,7 +344,12 @@ def _recomputed(forward: Callable[..., Any]) -> Callable[..., Any]:
     def checkpointed(*args: Any, **kwargs: Any) -> Any:
         if not torch.is_grad_enabled():
             return forward(*args, **kwargs)
-        has_cache = not torch.compiler.is_compiling() and kwargs.get("use_cache")
+        # Transformers' caches are updated in place. A block that returns its keys can run twice.
+        has_cache = (
+            not torch.compiler.is_compiling()
+            and kwargs.get("use_cache")
+            and any(hasattr(x, "get_seq_length") for x in (*args, *kwargs.values()))
+        )
         has_run = False
 
         def call(*values: Any) -> Any:
