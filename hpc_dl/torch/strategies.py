@@ -204,6 +204,15 @@ def _check_independent(
         )
 
 
+def _has_stepped(optimizer: torch.optim.Optimizer) -> bool:
+    """Return whether an optimizer's state comes from steps; some create one before the first."""
+    entries = getattr(optimizer, "state", {}).values()
+    return any(
+        isinstance(entry, dict) and (entry.get("momentum_buffer") is not None or entry.get("step"))
+        for entry in entries
+    )
+
+
 def _check_divisible(optimizer: torch.optim.Optimizer, strategy: Strategy) -> None:
     """Reject an optimizer whose parameters cannot be divided among the shards of servers."""
     arguments = optimizer, type(optimizer), optimizer.param_groups
@@ -354,17 +363,24 @@ class _StrategyOptimizer(SharedParamGroups):
         self._hand_over_loaded_state()
 
     def _check_servers_state(self) -> None:
-        """Refuse to train from a ``state_dict`` that lacks the state which servers had.
+        """Refuse to start servers, whose optimizer state is new, if the script expects another.
 
         Raises:
-            OptionError: Such a state was loaded, and nothing else restores the servers' state.
+            OptionError: The script has loaded a state that servers lack, or this optimizer has one.
         """
-        loaded = self._model.loaded
         session = self._strategy_session
-        if loaded is None or not loaded.was_on_servers:
-            return
         # The servers of an elastic job hand their state to their successors.
         if session.is_started or session.is_elastic or self._has_rank_states:
+            return
+        steps_on_servers = session.strategy.optimizer is Place.SERVER
+        if steps_on_servers and not stays_alone(current().comm) and _has_stepped(self):
+            raise OptionError(
+                "the optimizer has a state from earlier steps, but the servers of strategy "
+                f"{session.strategy.name!r} would start without it. Create a new optimizer and "
+                "load only the model, or remove strategy= to keep the state"
+            )
+        loaded = self._model.loaded
+        if loaded is None or not loaded.was_on_servers:
             return
         is_sgd = type(self._given) is torch.optim.SGD
         if is_sgd and not any(group["momentum"] for group in self.param_groups):

@@ -2,6 +2,7 @@
 
 import copy
 import threading
+from contextlib import nullcontext
 from dataclasses import dataclass
 
 import numpy as np
@@ -418,6 +419,40 @@ def test_servers_refuse_loaded_weights_and_an_incomplete_state():
             train(net, optimizer, range(1), rank)
 
     on_ranks(2, main)
+
+
+@pytest.mark.parametrize("options", [{"momentum": 0.9}, {"betas": (0.9, 0.99)}], ids=str)
+def test_servers_refuse_an_optimizer_that_has_trained(options):
+    kind = torch.optim.SGD if "momentum" in options else torch.optim.Adam
+
+    def main(rank):
+        net = model(seed=0)
+        plain = kind(net.parameters(), lr=0.01, **options)
+        train(net, plain, range(2), 0)
+        optimizer = kind(net.parameters(), lr=0.01, **options)
+        optimizer = hvd.DistributedOptimizer(optimizer, strategy="parameter_server")
+        optimizer.load_state_dict(plain.state_dict())
+        refusal = pytest.raises(OptionError, match="load only the model")
+        with refusal if hvd.size() > 1 else nullcontext():
+            train(net, optimizer, [2], rank)
+        optimizer.finish()
+
+    on_ranks(2, main)
+    on_ranks(1, main)
+
+
+def test_servers_accept_the_state_that_an_optimizer_starts_with():
+    def run(rank, strategy):
+        net = model(torch.float64, seed=0)
+        optimizer = torch.optim.Adagrad(net.parameters(), initial_accumulator_value=0.1)
+        optimizer = hvd.DistributedOptimizer(optimizer, strategy=strategy)
+        train(net, optimizer, range(3), rank)
+        if strategy != "allreduce":
+            optimizer.finish()
+        return vector(net)
+
+    found = on_ranks(2, lambda rank: run(rank, "parameter_server"))
+    torch.testing.assert_close(found, on_ranks(2, lambda rank: run(rank, "allreduce")))
 
 
 def test_an_optimizer_without_state_loses_none_on_servers():
