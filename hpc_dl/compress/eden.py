@@ -51,7 +51,13 @@ _BFLOAT16_NAN = 0x7FC0
 class Eden(Codec):
     """Unbiased quantization of randomly rotated blocks, in two phases.
 
-    The first 100 steps are sent uncompressed, unless the scheme has a ``warmup`` of its own.
+    The first 100 steps are sent uncompressed, unless the scheme has a ``warmup`` of its own. A
+    resumed run keeps the warm-up that it started with.
+
+    The noise raises the norm of the gradient. If you clip, see how much the norm rises at the end
+    of the warm-up, and raise the threshold by as much. Adam takes shorter steps under noise, so
+    compare the losses of complete runs. Each rank keeps two float32 values per parameter;
+    ``error_feedback=bf16`` or ``off`` shrinks one of them.
 
     Args:
         bits: Bits per value with which each rank sends its gradient: 1, 2 or 4.

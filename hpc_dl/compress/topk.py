@@ -53,7 +53,8 @@ class TopK(Largest):
 
     ``sample=true`` finds candidates with a threshold estimated from a sample, in one pass over
     the gradient, and sorts only those. Aji and Heafield, "Sparse communication for
-    distributed gradient descent", EMNLP 2017; sampling: Lin et al., ICLR 2018.
+    distributed gradient descent", EMNLP 2017; sampling: Lin et al., ICLR 2018. On GPUs, the
+    selection is always exact.
     """
 
     ratio: float = 0.05  # With AdamW, 0.01 learns more slowly than one rank alone.

@@ -70,6 +70,9 @@ class ParameterServer(_ServerStrategy):
     are up to ``staleness`` steps old. With ``async``, every gradient is a step and no worker waits;
     a gradient that is more than ``staleness`` rounds of all workers old is dropped before it is
     sent.
+
+    The learning rate is divided by four times the number of updates that a gradient has missed, and
+    under ``async`` by at least the number of workers.
     """
 
     mode: str = "sync"

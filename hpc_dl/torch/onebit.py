@@ -230,6 +230,9 @@ class OneBitAdam(SharedMomentum):
     frozen. Wrap it in ``DistributedOptimizer``, and do not pass ``compression`` there. See Tang et
     al., "1-bit Adam", ICML 2021.
 
+    After the warm-up, clipping applies to the momentum rather than the gradient, and a parameter
+    whose gradients have all been zero no longer changes. Prefer bfloat16 to loss scaling.
+
     Args:
         params: The parameters or parameter groups to optimize.
         lr: The learning rate.

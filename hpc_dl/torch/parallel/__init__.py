@@ -69,11 +69,14 @@ def parallelize(
             for random weights; or a module that returns its own loss. A module is modified in
             place. It gets the weights of rank 0, or new ones if it is on the ``meta`` device.
         mesh: the result of ``hvd.mesh``. By default the model is sharded across all ranks.
-        activation_checkpointing: recompute the activations of each block during backward.
+        activation_checkpointing: recompute the activations of each block during backward. As in
+            PyTorch, a block then runs twice, so batch normalization updates its statistics twice.
+            Transformers models run without their key-value cache in passes with gradients.
         dtype: the dtype of forward and backward, such as ``torch.bfloat16``. The sharded master
             weights, their gradients and the optimizer state stay in float32. A module that is not
             one of Transformers gets its inputs unrounded, and runs under autocast. An operator that
-            rejects mixed dtypes in the first pass gets converted operands, with a warning.
+            rejects mixed dtypes in the first pass gets converted operands, with a warning; compiled
+            code does not. In a Transformers model, all parameters are cast, but no buffers.
         compression: how gradients, or the updates of a strategy, are compressed between replicas,
             as for ``DistributedOptimizer``. With several micro-batches, a rank then holds its
             gradient shard twice.
@@ -106,7 +109,10 @@ def parallelize(
             replica is then one worker, whose losses and gradients are those of its own batch.
         blocks: the names of the modules that are gathered, recomputed and compiled one at a time,
             such as ``["encoder.layers.*"]``. All ranks must run them in the same order. The default
-            is the model's decoder layers, or the members of its outermost containers.
+            is the model's decoder layers, or the members of its outermost containers. The names
+            are those after ``adapt``, and ``*`` does not match across dots. Blocks cannot be nested
+            or share weights. A model that differentiates through them in ``forward``, as for
+            forces, needs ``blocks=[]``.
         cast_inputs: round the inputs of such a module and of its blocks to ``dtype``, targets
             included, instead of using autocast.
         **options: for a name or folder, ``revision``, ``token``, ``cache_dir`` and entries of the

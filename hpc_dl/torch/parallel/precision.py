@@ -98,7 +98,7 @@ def _casting(forward: Callable[..., Any], dtype: torch.dtype) -> Callable[..., A
 class DtypeFallback(TorchFunctionMode):
     """Converts the operands of an operator that rejects their dtypes, as ``torch.lerp`` may.
 
-    Scripts of 0.2.0 rely on all tensors having one dtype. The mode costs time in every operator, so
+    Some models rely on all tensors having the same dtype. The mode costs time in every operator, so
     it stays on only if the first forward pass in training or in evaluation has needed it.
     """
 

@@ -1,7 +1,10 @@
 """Workers that are sharded groups of ranks, and that synchronize only in a strategy's rounds.
 
 FSDP reduces gradients within a worker. The strategy runs on the local shards, between the ranks
-that hold the same ones.
+that hold the same ones. Compression treats each shard as a tensor.
+
+A checkpoint gives each worker its own inner optimizer state if their number is unchanged, however
+they are sharded, and otherwise the state of the first worker.
 """
 
 import weakref

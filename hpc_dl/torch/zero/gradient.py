@@ -142,7 +142,8 @@ class ShardedGradient(torch.Tensor):
                 "(shard=...). Call optimizer.zero_grad() first; if several models have "
                 "optimizers, as in a GAN, call it for every model that the loss depends on. For "
                 "several passes per step, pass backward_passes_per_step to DistributedOptimizer, "
-                "and do not use compiled autograd; for several losses, call backward() on their sum"
+                "and do not use compiled autograd; for several losses, call backward() on their "
+                "sum. Call clip_grad_norm_ only after the last pass of a step"
             )
         raise _refusal(str(func))
 
