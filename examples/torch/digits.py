@@ -17,7 +17,7 @@ from torch import nn
 from torch.utils.data import TensorDataset, random_split
 
 import hpc_dl.torch as hvd
-from hpc_dl.checkpoint import Checkpointer
+from hpc_dl.checkpoint import Checkpointer, load
 
 parser = argparse.ArgumentParser()
 parser.add_argument("--epochs", type=int, default=8)
@@ -32,30 +32,27 @@ torch.manual_seed(0)  # one seed for the split
 digits = load_digits()
 data = TensorDataset(torch.tensor(digits.data / 16).float(), torch.tensor(digits.target))
 train_data, validation_data, test_data = random_split(data, [1152, 285, 360])
-# The ranks divide each batch of 64, and evaluate each sample once.
+# The ranks divide each batch of 64.
 loader = hvd.DataLoader(train_data, 64, shuffle=True, global_batch=True)
-validation = hvd.DataLoader(validation_data, 64)
-test = hvd.DataLoader(test_data, 64)
 
 model = nn.Sequential(nn.Linear(64, 128), nn.ReLU(), nn.Dropout(0.2), nn.Linear(128, 10)).to(device)
-optimizer = hvd.DistributedOptimizer(
-    torch.optim.Adam(model.parameters(), 0.01)
-)  # average gradients
+optimizer = torch.optim.Adam(model.parameters(), 0.01)
+optimizer = hvd.DistributedOptimizer(optimizer)  # average the gradients
 hvd.broadcast_parameters(model.state_dict())  # start from the same weights
 torch.manual_seed(1 + hvd.rank())  # and draw other dropout masks than the other ranks
 
 
-@torch.no_grad()
-def accuracy_on(batches):
-    """Return the accuracy on the data of all ranks, which must all call this."""
+def is_correct(batch):
+    x, y = batch
+    return model(x.to(device)).argmax(dim=1) == y.to(device)
+
+
+def accuracy_on(dataset):
+    """Return the accuracy on a whole dataset. The ranks divide it, so all must call this."""
     model.eval()
-    counts = torch.zeros(2, dtype=torch.int64, device=device)
-    for x, y in batches:
-        counts[0] += (model(x.to(device)).argmax(dim=1) == y.to(device)).sum()
-        counts[1] += len(y)
+    correct = hvd.predict(is_correct, dataset, batch_size=64)
     model.train()
-    correct, total = hvd.allreduce(counts, op=hvd.Sum).tolist()  # add up the ranks' counts
-    return correct / total
+    return correct.float().mean().item()
 
 
 progress = {"best": 0.0, "waited": 0, "history": []}  # everything that outlives an epoch
@@ -70,21 +67,17 @@ with Checkpointer(args.output / "checkpoints") as checkpoint:  # save and resume
             (loss * loader.sampler.weight).backward()  # the ranks' shares may differ in size
             optimizer.step()
             checkpoint.step()
-        accuracy = accuracy_on(validation)
+        accuracy = accuracy_on(validation_data)
         progress["history"].append(accuracy)
         progress["waited"] += 1
         if accuracy > progress["best"]:
             progress.update(best=accuracy, waited=0)
+            checkpoint.save(name="best")
         if hvd.rank() == 0:  # only one rank writes
             print(f"epoch {epoch + 1}: validation accuracy {accuracy:.4f}")
             (args.output / "history.json").write_text(json.dumps(progress["history"]))
-            if not progress["waited"]:
-                torch.save(model.state_dict(), args.output / "best.pt")
-    checkpoint.save()
 
-if hvd.rank() == 0:
-    model.load_state_dict(torch.load(args.output / "best.pt", map_location=device))
-hvd.broadcast_parameters(model.state_dict())  # test the best model on all ranks
-accuracy = accuracy_on(test)
+load(args.output / "checkpoints", name="best", model=model)
+accuracy = accuracy_on(test_data)
 if hvd.rank() == 0:
     print(f"test accuracy {accuracy:.4f}")
