@@ -133,9 +133,7 @@ def is_choosing_device(module: Any) -> bool:
     The local rank's GPU may then be another rank's. torch passes nothing to its deferred calls, so
     only the stack can tell.
     """
-    setters = [module.set_device]
-    if accelerator := getattr(sys.modules["torch"], "accelerator", None):  # not in torch 2.5
-        setters.append(accelerator.set_device_index)
+    setters = [module.set_device, sys.modules["torch"].accelerator.set_device_index]
     codes = [getattr(setter, "__code__", None) for setter in setters]
     return any(frame.f_code in codes for frame, _ in traceback.walk_stack(sys._getframe()))
 

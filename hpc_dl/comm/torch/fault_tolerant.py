@@ -34,8 +34,8 @@ from hpc_dl.core.stopping.shutdown import at_clean_exit
 from hpc_dl.errors import HpcDlError
 
 T = TypeVar("T")
-#: The name of the abort method in torch 2.8 and later, in 2.5 to 2.7, and before 2.5.
-_ABORT_METHODS = ("abort", "_abort", "_shutdown")
+#: The name of the abort method in torch 2.8 and later, and before that.
+_ABORT_METHODS = ("abort", "_abort")
 #: Seconds within which the GPU must become idle after an abort.
 _ABORT_TIMEOUT = 30.0
 #: Seconds within which an aborted call returns, unless it is stuck connecting the ranks.

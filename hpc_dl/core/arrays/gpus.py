@@ -40,10 +40,7 @@ def gpu_module(device: "torch.device | None" = None) -> Any:
     kind = gpu_type() if device is None else device.type
     if kind is None:
         return None
-    torch = sys.modules["torch"]
-    if hasattr(torch, "get_device_module"):  # added in torch 2.4
-        return torch.get_device_module(kind)
-    return getattr(torch, kind)
+    return sys.modules["torch"].get_device_module(kind)
 
 
 def has_context(index: int) -> bool:

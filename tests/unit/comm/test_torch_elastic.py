@@ -27,7 +27,7 @@ def test_a_call_that_blocks_the_host_is_left_behind() -> None:
     ends.set()
 
 
-@pytest.mark.parametrize("method", ["abort", "_abort", "_shutdown"])
+@pytest.mark.parametrize("method", ["abort", "_abort"])
 def test_a_gpu_that_cannot_be_freed_is_an_error(
     method: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
