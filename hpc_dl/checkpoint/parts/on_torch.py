@@ -191,6 +191,11 @@ class Module(LibraryPart):
         wanted = {key: value for key, value in own.items() if key not in frozen}
         check_names(f"{self.name} in the checkpoint", state, wanted)
         made = {key: value for key, value in wanted.items() if not is_lazy(value)}
+        # Quantization observers resize their placeholder buffers when they load a state. For any
+        # other module, torch reports the mismatch.
+        for key in uncompiled_keys(dict(module.named_buffers(remove_duplicate=False))):
+            if key in made and (_is_placeholder(made[key]) or _is_placeholder(state[key])):
+                del made[key]
         check_types(self.name, state, made)
         loaded: dict[str, Any] = {}
         for key, value in own.items():
@@ -239,6 +244,10 @@ class Module(LibraryPart):
 def _worker_of(parameters: Iterable[torch.Tensor]) -> Worker | None:
     """Return the sharded worker that trains some of these parameters, if there is one."""
     return next((getattr(p, WORKER) for p in parameters if hasattr(p, WORKER)), None)
+
+
+def _is_placeholder(tensor: Any) -> bool:
+    return tuple(getattr(tensor, "shape", ())) in ((0,), (1,))
 
 
 def _has_values(own: torch.Tensor, saved: Any) -> bool:

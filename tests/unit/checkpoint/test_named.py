@@ -244,6 +244,28 @@ def test_a_checkpointer_that_has_not_restored_refuses_to_train(tmp_path, monkeyp
     assert steps_of(tmp_path)[0] == 1
 
 
+@pytest.mark.parametrize("resizes", [False, True])
+def test_only_a_module_that_resizes_its_placeholder_loads_another_shape(tmp_path, resizes):
+    def observer(length):
+        model = linear()
+        model.register_buffer("scale", torch.full([length], float(length)))
+        return model
+
+    def resize(module, state, *_):
+        module.scale.resize_(state["scale"].shape)
+
+    with Checkpointer(tmp_path).track(model=observer(3)) as checkpoint:
+        checkpoint.step()
+    model = observer(1)
+    if resizes:
+        model.register_load_state_dict_pre_hook(resize)
+        load(tmp_path, model=model)
+        assert model.scale.tolist() == [3, 3, 3]
+    else:
+        with pytest.raises(CheckpointError, match="size mismatch for scale"):
+            load(tmp_path, model=model)
+
+
 @pytest.mark.parametrize("async_save", [False, True])
 def test_a_saved_buffer_can_still_take_its_shape(tmp_path, async_save):
     """The observers of quantization-aware training resize theirs in the first forward pass."""
