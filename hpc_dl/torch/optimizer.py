@@ -116,6 +116,7 @@ def DistributedOptimizer(  # noqa: N802  (Horovod's name)
             ``signsgd``, ``dgc``, ``demo``, the 1-bit optimizers, or after a rank has joined. In a
             step with fewer passes, call ``synchronize()`` before you change the gradients. torch's
             clipping functions do so themselves, and so does a ``GradScaler`` outside a pipeline.
+            As under DDP's ``no_sync()``, a norm that you only read before the last pass is local.
             Discard passes with ``optimizer.zero_grad()``; ``model.zero_grad()`` keeps the count.
         op: ``Average``, ``Sum``, ``Min``, ``Max`` or ``Product`` of the gradients, or ``Adasum`` of
             the updates.

@@ -172,6 +172,22 @@ def test_one_rank_may_read_the_norm_before_and_after_the_step(assigns):
     assert_like_one_process(before_step)
 
 
+@pytest.mark.parametrize("passes", [2, 3], ids=["whole step", "short step"])
+@pytest.mark.parametrize("options", OPTIONS[:3], ids=str)
+def test_one_rank_may_read_the_norm_between_accumulated_passes(options, passes):
+    def before_step(run):
+        run.optimizer.zero_grad()
+        run.loss().backward()
+        if hvd.rank() == 0:
+            own = torch.stack([p.grad.norm() for p in run.parameters]).norm()
+            torch.testing.assert_close(clip_grad_norm_(run.parameters, math.inf), own)
+        run.loss().backward()
+        if hvd.rank() == 0 and "shard" not in options:  # The norm of shards is a collective.
+            clip_grad_norm_(run.parameters, math.inf)
+
+    assert_like_one_process(before_step, backward_passes_per_step=passes, **options)
+
+
 def test_clipping_by_hand_in_a_short_accumulation_needs_synchronize():
     def before_step(run, synchronizes=True):
         run.optimizer.zero_grad()

@@ -62,7 +62,14 @@ def clip(function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
     changes = arguments.get("max_norm") != math.inf
     reduced = reduce_local_gradients(parameters, changes)
     pipeline = _pipeline_of(parameters) if "max_norm" in arguments else None
-    result = function(**arguments) if pipeline is None else _clip_stages(pipeline, arguments)
+    if pipeline is not None:
+        result = _clip_stages(pipeline, arguments)
+    elif changes:
+        result = function(**arguments)
+    else:  # torch's function multiplies the gradients by 1, which would count as a change.
+        gradients = [p.grad for p in parameters if p.grad is not None]
+        options = {key: arguments[key] for key in ("norm_type", "error_if_nonfinite", "foreach")}
+        result = torch.nn.utils.get_total_norm(gradients, **options)
     for synchronizer in reduced:
         synchronizer.note_clipped()
     return result
