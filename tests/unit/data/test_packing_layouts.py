@@ -86,6 +86,16 @@ def test_classes_are_no_splits(names, source: Path, out: Path) -> None:
     assert packed(class_folders(source, 1, names), out).classes == names
 
 
+def test_files_that_are_all_named_after_splits_are_not_mixed(source: Path, out: Path) -> None:
+    for seed, name in enumerate(("cat/train_1", "cat/test_1", "dog/train_1", "dog/test_1")):
+        write(source / f"{name}.png", picture(seed))
+    with pytest.raises(DataError, match="--split train"):
+        packed(source, out)
+    assert counts(packed(source, out, split="train")) == {"train": 4}
+    write(source / "cat" / "tabby.png", picture(4))
+    assert counts(packed(source, out.with_name("other"))) == {"train": 5}
+
+
 def test_two_folders_of_one_split_are_both_kept(source: Path, out: Path) -> None:
     for each, name in enumerate(("dev", "val", "train"), 1):
         class_folders(source / name, each)

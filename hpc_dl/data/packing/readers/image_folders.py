@@ -254,7 +254,7 @@ class _Layout:
                     for split in sorted(set(inner.values()), key=split_order)
                 ]
             elif not self._options.split:
-                _warn_of_split_names(folder, entries)
+                _refuse_split_names(folder, entries)
 
     def _add(self, split: str, folder: Path, masks: Path | None) -> None:
         files, own = self._pair(folder if masks else self._unwrapped(folder), masks)
@@ -445,18 +445,18 @@ def _check_classes_below_splits(root: Path, splits: Mapping[str, str]) -> None:
             )
 
 
-def _warn_of_split_names(folder: Path, entries: Sequence[Entry]) -> None:
-    """Warn if the file names, such as ``train_1.jpg`` and ``test_1.jpg``, all specify splits."""
+def _refuse_split_names(folder: Path, entries: Sequence[Entry]) -> None:
+    """Raise if the file names, such as ``train_1.jpg`` and ``test_1.jpg``, all specify splits."""
     splits = set()
     for entry in entries:
         splits.add(split_in(os.path.basename(entry.path)))
         if None in splits:
             return
     if len(splits) > 1:
-        log.warning(
-            "the file names in %s mention several splits, but all files go into `train`; for "
-            "splits, move them into the directories train/, val/ and test/",
-            folder,
+        raise DataError(
+            f"the file names in {folder} mention several splits, which would all be trained on. "
+            "To keep them apart, move the files into the directories train/, val/ and test/; to "
+            "pack them as one, pass --split train"
         )
 
 
