@@ -78,6 +78,22 @@ class Loops:
         """Number the passes anew, so that a resumed run can recognize one that has ended."""
         for loader in self._loaders:
             loader._passes.begun = 0
+            loader._passes.has_iterator = False
+
+    def finish_followers(self) -> None:
+        """End the epochs of the loaders that have trained beside the one that counts the epochs."""
+        for loader in self._loaders:
+            if loader._passes.epoch is None and not loader._counts_epochs:
+                loader._passes.finish_epoch()
+
+    def finish_exhausted(self) -> None:
+        """End the epochs of all loaders of the last step if one has run out, as in ``zip``."""
+        restored = [x for x in self._loaders if x._passes.restored is not None]
+        last = [x for x in self._loaders if x in self._stepped] if self._stepped else restored
+        is_counted = any(x._passes.epoch is not None for x in last)
+        if is_counted and not self._running() and any(x._passes.is_exhausted for x in last):
+            for loader in last:
+                loader._passes.finish_epoch()
 
     def end_epoch(self) -> None:
         """Forget the loops of an epoch."""
@@ -109,5 +125,6 @@ class Loops:
                 "this step trains on a tracked hvd.DataLoader, but the loop does not take its "
                 "epochs from it, so each restart would train all of them again. Write `for epoch "
                 "in loader.epochs(epochs)` instead of `for epoch in range(epochs)`. A loop that "
-                "counts steps takes its batches from `batches = loader.endless()`"
+                "counts steps takes its batches from `batches = loader.endless()`. One that "
+                "tracks its own epoch passes it to loader.sampler.set_epoch(), or to its stream's"
             )

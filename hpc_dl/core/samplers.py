@@ -36,6 +36,8 @@ class Sampler(Protocol):
 
 #: The number of calls of ``optimizer.count_samples``, which take the place of ``sampler.weight``.
 sample_counts = 0
+#: A hash of the seed and the number of the batch in hand, and its epoch; see `note_batch`.
+batch_in_hand = (0, 0)
 #: The last step that a ``Checkpointer`` has counted, saved or restored.
 _step = 0
 #: The loaders of each kind that have been created since.
@@ -47,6 +49,15 @@ def note_sample_count() -> None:
     """Record that the script weights its gradients with ``optimizer.count_samples``."""
     global sample_counts
     sample_counts += 1
+
+
+def note_batch(batch: int, epoch: int) -> None:
+    """Record the batch of a loader that counts its loops as epochs, for the replica guard.
+
+    Ranks that hold the same batch of different epochs divide different orders among themselves.
+    """
+    global batch_in_hand
+    batch_in_hand = batch, epoch
 
 
 def note_step(step: int) -> None:

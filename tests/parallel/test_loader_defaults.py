@@ -1,15 +1,17 @@
 """With its defaults, ``hvd.DataLoader`` has independent seeds, and counts each sample once."""
 
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 
 import pytest
 import torch
+import torch.distributed as dist
 from support.loader_seeds import start_anew
+from torch.nn.parallel import DistributedDataParallel
 from torch.utils import data
 
 import hpc_dl.torch as hvd
 from hpc_dl.checkpoint import Checkpointer
-from hpc_dl.errors import OptionError
+from hpc_dl.errors import MismatchError, OptionError
 
 pytestmark = [pytest.mark.ranks(2), pytest.mark.ranks(3, suite="slow")]
 ALONE = {"rank": 0, "size": 1}
@@ -97,6 +99,31 @@ def test_two_loaders_of_unknown_ranks_cannot_be_mixed_without_seeds():
     assert len([len(list(create())) for step, _ in enumerate(create()) if step == 5]) == 1
 
 
+@pytest.mark.parametrize("way", ["all", "epochs", "set_epoch", "unshuffled", "look", None])
+def test_a_loop_of_one_rank_does_not_make_the_ranks_train_on_different_epochs(way):
+    mean = torch.nn.Parameter(torch.zeros(()))
+    optimizer = hvd.DistributedOptimizer(torch.optim.SGD([mean], 0.5))
+    loader = hvd.DataLoader(torch.arange(12.0), 2, shuffle=way != "unshuffled")
+    if hvd.rank() == 0 or way == "all":
+        next(iter(loader)) if way == "look" else list(loader)
+
+    def train():
+        for epoch in loader.epochs(1) if way == "epochs" else range(1):
+            if way == "set_epoch":
+                loader.sampler.set_epoch(epoch)
+            for x in loader:
+                optimizer.zero_grad()
+                (mean - x).square().mean().backward()
+                optimizer.step()
+                yield from hvd.allgather(x).tolist()
+
+    if way is None:
+        with pytest.raises(MismatchError, match=r"loader\.epochs"):
+            list(train())
+    else:
+        assert sorted(train()) == [*range(12)]
+
+
 class KilledError(Exception):
     pass
 
@@ -119,6 +146,29 @@ def test_a_loader_that_is_created_in_each_epoch_resumes_exactly(folder, ranks):
     for epoch in range(1, 4):
         train(str(epoch), kill=epoch)
         assert train(str(epoch)) == whole
+
+
+@pytest.mark.parametrize("way", ["weight", "relax", None])
+def test_batches_by_costs_under_ddp_give_the_mean_of_one_process_or_an_error(way, folder):
+    sizes = torch.tensor([7.0, 1, 1, 1]).repeat(hvd.size() * 6)
+    loader = hvd.DataLoader(sizes, 12, global_batch=True, costs=sizes)
+    store = dist.FileStore(str(folder / "store"), hvd.size())
+    dist.init_process_group("gloo", store=store, rank=hvd.rank(), world_size=hvd.size())
+    try:
+        model = DistributedDataParallel(torch.nn.Linear(1, 1, bias=False))
+        position = torch.ones(1, requires_grad=True)
+        optimizer = torch.optim.SGD([position] if way == "relax" else model.parameters(), 0.5)
+        with pytest.raises(OptionError, match=r"sampler\.weight") if way is None else nullcontext():
+            for x in loader:
+                optimizer.zero_grad()
+                loss = (model(position) - x).square().mean()
+                (loss * loader.sampler.weight if way == "weight" else loss).backward()
+                optimizer.step()
+        assert way != "weight" or model.module.weight.item() == pytest.approx(2.5)
+    finally:
+        model = loss = None
+        hvd.barrier()
+        dist.destroy_process_group()
 
 
 @pytest.mark.parametrize("way", ["weight", "count", "sum", None])

@@ -122,11 +122,15 @@ class Passes:
         """The epoch that ``epochs()`` has yielded, while the script works on it."""
         self.begun = 0
         """The number of passes since any tracked loader's ``epochs()`` has yielded."""
+        self.has_iterator = False
+        """Whether the script has called ``iter()`` since then. ``zip`` may never use the result."""
         self.trained: Loop | None = None
         """The last pass that a step was attributed to."""
         self.ended: Loop | None = None
         """The pass that the saved run had ended, until this run has taken a step after it."""
         self.is_tracked = False
+        self.restored: Position | None = None
+        """The position in the middle of a loop that was restored, until a step continues it."""
         self._paused: tuple[Pass, Callable[[], None]] | None = None
         """A pass that another one has interrupted before any step, and the way back to it."""
         self._last: tuple[Pass, Position] | None = None
@@ -298,6 +302,25 @@ class Passes:
         self._last = None
         self._undo_untrained = None
 
+    @property
+    def is_exhausted(self) -> bool:
+        """Whether the last pass that has moved the position has reached the end of its epoch."""
+        last = self._last_pass()
+        return last is not None and last.is_complete
+
+    def finish_epoch(self) -> None:
+        """End the epoch of a training loop that was left early, as the next pass would.
+
+        A checkpoint does not record the pass, so a resumed run would continue it instead.
+        """
+        if self.running is not None or self._paused is not None:
+            return
+        last = self._last_pass()
+        if last is not None and last.role is Role.TRAINING:
+            self._source.end_epoch(last.epoch)
+        elif self.has_iterator and self.restored == self._source.position:
+            self._source.end_epoch(self.restored.epoch)
+
     def end_extra(self) -> None:
         """End the passes whose position is not that of training."""
         while self.running is not None and self.running.role is Role.EXTRA:
@@ -317,6 +340,8 @@ class Passes:
         """Attribute a step to a pass, after `settle`."""
         self._steps += 1
         own = self.running
+        if own is not None:
+            self.restored = None
         if self.ended is not None:
             self.trained = self.ended
             self.ended = None

@@ -301,6 +301,53 @@ def test_several_loops_of_an_epoch_resume_from_every_step(body, tmp_path):
     check_resumes(script, tmp_path)
 
 
+@pytest.mark.parametrize("saves", [False, True])
+@pytest.mark.parametrize("order", [1, -1])
+@pytest.mark.parametrize("length", [2, 3, 5])
+def test_zipped_loaders_resume_without_set_epoch(length, order, saves, tmp_path):
+    def script(run):
+        run.track(a=(a := shuffled(0)), b=(b := shuffled(100, length)))
+        for _ in a.epochs(EPOCHS):
+            run.train(zip(*(a, b)[::order], strict=False))
+            if saves and run.kill == len(run.log) and not late:
+                late.append(True)  # The next start resumes within the loop, and saves after it.
+                raise KilledError
+            if saves:
+                run.checkpoint.save()
+
+    late = []
+    whole = start(script, tmp_path / "whole")
+    for kill in range(1, len(whole)):
+        late.clear()
+        for _ in range(1 + saves):
+            start(script, tmp_path / "resumed", kill)
+    assert start(script, tmp_path / "resumed") == whole
+
+
+@pytest.mark.parametrize("keep", [iter, hvd.DataLoader.endless])
+def test_an_iterator_that_outlives_the_epochs_of_another_loader_goes_on(keep, tmp_path):
+    def script(run):
+        run.track(a=(a := shuffled(0)), b=(b := shuffled(100, 10)))
+        kept = keep(b)
+        for _ in a.epochs(EPOCHS):
+            run.train(zip(a, kept, strict=False))
+
+    assert len(check_resumes(script, tmp_path)) == 9
+
+
+def test_a_save_after_a_break_continues_both_zipped_loaders(tmp_path):
+    def script(run, steps=9):
+        run.track(a=(a := shuffled(0)), b=(b := shuffled(100, 5)))
+        for _ in a.epochs(EPOCHS):
+            run.train(itertools.islice(zip(a, b, strict=False), steps - len(run.log)))
+            if len(run.log) == steps:
+                run.checkpoint.save()
+                return
+
+    start(partial(script, steps=4), tmp_path / "extended")
+    assert start(script, tmp_path / "extended") == start(script, tmp_path / "whole")
+
+
 def test_a_save_after_the_loops_resumes_with_the_next_epoch(tmp_path):
     def script(run):
         run.track(a=(a := shuffled(0)), b=(b := shuffled(100)))
