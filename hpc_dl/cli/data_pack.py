@@ -179,7 +179,11 @@ def conversation_options(command: Any) -> Any:
     type=_POSITIVE,
     help=f"Number of worker processes. Default: one per core, up to {_MOST_WORKERS}.",
 )
-@click.option("--skip-broken", is_flag=True, help="Skip corrupt samples, however many there are.")
+@click.option(
+    "--skip-broken",
+    is_flag=True,
+    help="Skip corrupt samples, however many there are. Default: up to 10, plus 1% of all.",
+)
 @click.option("--dry-run", is_flag=True, help="Print the plan without writing anything.")
 def pack_command(
     source: Path, out: Path, workers: int | None, skip_broken: bool, dry_run: bool, **chosen: Any

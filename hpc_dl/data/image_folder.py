@@ -183,9 +183,9 @@ def image_folder(
 ) -> ImageFolder:
     """Open the images under ``folder/CLASS/...`` as a dataset that decodes them on demand.
 
-    All images are scaled to 8 bits. Reading a file that cannot be decoded raises an error. With
-    ``augment=True``, as in training, the next image takes its place, unless the number of such
-    files exceeds 10 plus 1% of all images.
+    All images are scaled to 8 bits; ``hpc-dl data pack`` keeps the values of scientific ones.
+    Reading a file that cannot be decoded raises an error. With ``augment=True``, as in training,
+    the next image takes its place, unless the number of such files exceeds 10 plus 1% of all.
 
     Args:
         folder: A directory with one subdirectory per class; their sorted names define the labels.

@@ -65,15 +65,17 @@ def predict(
 
     Args:
         function: Takes a collated batch, and runs under ``torch.no_grad()``. It returns tensors,
-            arrays or lists with one entry for each sample, alone or in tuples and dicts. On the
-            stages of a pipeline that have no result, it may return None.
+            arrays or lists with one entry for each sample, alone or in tuples and dicts. A list is
+            always one output. On the stages of a pipeline that have no result, it may return None.
         dataset: A map-style dataset. Without ``to``, it may be an ``IterableDataset`` that yields
             the same samples on every rank.
         batch_size: The samples in one call. With None, each item of the dataset is a batch.
         to: A new directory on a shared file system, to which the outputs are written as Parquet.
             The job then stops on request, and the same command continues it on any number of ranks.
         verify: Whether to refuse outputs for one batch that differ between the ranks, or from those
-            that an earlier start has stored. Pass False if the function samples.
+            that an earlier start has stored. The ranks compare only floating-point arrays, within
+            10% of their largest value; a continuation allows 0.1%, or 3% with 16 bits. Pass False
+            if the function samples, or computes with less precision than its outputs have.
         may_change: Patterns for the arguments and files in which a continuation may differ, as for
             a ``Checkpointer``.
         seed: Decides the random numbers of torch, NumPy and ``random`` for each batch. By default,
