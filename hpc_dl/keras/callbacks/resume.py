@@ -37,7 +37,6 @@ from hpc_dl.checkpoint.parts.base import is_model_parallel
 from hpc_dl.checkpoint.parts.on_keras import (
     fit_progress,
     model_variables,
-    saved_optimizers,
     sync_variables,
 )
 from hpc_dl.checkpoint.ranks.coordination import all_maxima
@@ -46,10 +45,8 @@ from hpc_dl.checkpoint.storage.lookup import END_OF_FIT, step_of_name
 from hpc_dl.comm import Op
 from hpc_dl.core.experiment import FIT, Start, describe_refusal
 from hpc_dl.core.keras_api import (
-    inner_optimizer,
     is_keras2,
     keras_of,
-    learning_rate_variable,
     optimizer_variables,
 )
 from hpc_dl.core.omissions import warn_of_omission
@@ -64,10 +61,11 @@ from hpc_dl.keras.callbacks.freezing import FrozenLayers
 from hpc_dl.keras.callbacks.metrics import model_metrics
 from hpc_dl.keras.callbacks.replay import DataPosition
 from hpc_dl.keras.callbacks.state import CallbackStates, States
+from hpc_dl.keras.callbacks.unsaved_optimizers import UnsavedOptimizers
 from hpc_dl.keras.fitting.shares import share_of, worker_options
-from hpc_dl.keras.optimizer import OptimizerWrapper, is_distributed
+from hpc_dl.keras.optimizer import is_distributed
 from hpc_dl.keras.patches import is_shuffled_by_rank, keep_common_order
-from hpc_dl.world import current, global_process_set, is_initialized, rank, size
+from hpc_dl.world import global_process_set, is_initialized, rank, size
 from hpc_dl.world.collectives import allreduce_now
 
 log = logging.getLogger("hpc_dl")
@@ -157,6 +155,7 @@ class ResumableFit:
         """The attributes of the callbacks before the first attempt, if there may be rollbacks."""
         self._setup: States | None = None
         """The attributes that ``on_train_begin`` set in the first attempt, kept for rollbacks."""
+        self._optimizers = UnsavedOptimizers(model)
         self._is_tracking = False
         self._skipped: int | None = None
         """While the completed batches of an epoch are skipped, their number so far."""
@@ -168,7 +167,7 @@ class ResumableFit:
         checkpoint = self._checkpoint
         checkpoint.can_rewind = checkpoint.keeps_ranks = True
         checkpoint.saves_start = False  # The callbacks have not begun when it restores.
-        with checkpoint:
+        with checkpoint, self._optimizers.observing():
             while True:
                 try:
                     history = self._fit_or_roll_back(fit)
@@ -247,7 +246,7 @@ class ResumableFit:
     def state(self) -> dict[str, Any]:
         """Return the position, the state of the callbacks, and what identifies the fit."""
         finish_calls(self._callbacks)
-        self._check_optimizers()
+        self._optimizers.check()
         position = {name: x for name, x in vars(self._position).items() if name != "logs"}
         return {
             "position": list(position.items()),
@@ -330,12 +329,14 @@ class ResumableFit:
             if self._checkpoint.skips(self._position.step + 1):
                 skip_next_batch(self._model, self._losses.skip())
             self._data.record_batch(self._position.epoch, is_first=batch == 0)
+            self._optimizers.begin_step()
 
     def _on_train_batch_end(self, callbacks: Hook, batch: int, logs: Logs = None) -> None:
         """Count the batches up to ``batch``, which may exceed the length of the epoch."""
         position = self._position
         done = min(batch + 1, position.steps or batch + 1)
         if self._skipped is None:
+            self._optimizers.end_step()
             callbacks(batch, logs)
         self._loss = self._losses.add(logs or {})
         if self._skipped is not None:
@@ -347,8 +348,6 @@ class ResumableFit:
             may_have_state = self._arrays is None and not self._data.is_stream
             has_more_epochs = position.epoch + 1 < self._callbacks.params["epochs"]
             rehearsal.replays_all = may_have_state and has_more_epochs
-        if not self._has_trained:
-            self._check_optimizers()
         position.step += done - position.batch
         position.batch, position.logs = done, logs or {}
         self._has_trained, self._is_step_due, self._is_saved = True, True, False
@@ -394,16 +393,6 @@ class ResumableFit:
         self._is_saved = True
         self._last_weights = identity.weight_digest(self._model)
 
-    def _check_optimizers(self) -> None:
-        """Refuse an optimizer with a state that a restart could not find before its first call."""
-        for wrapper, steps in _unsaved_optimizers(self._model).items():
-            if steps > self._unsaved_steps.get(wrapper, 0):  # Otherwise it is of an earlier stage.
-                raise OptionError(
-                    f"the {type(wrapper.optimizer).__name__} that train_step calls is not part of "
-                    "the model, so CheckpointCallback cannot restore its state. Keep it in an "
-                    "attribute of the model, such as `model.second_optimizer = optimizer`"
-                )
-
     def _metric_variables(self) -> list[Any]:
         return [variable for metric in model_metrics(self._model) for variable in metric.variables]
 
@@ -420,7 +409,7 @@ class ResumableFit:
             )
         self._position.steps = self._callbacks.params.get("steps")
         self._states = CallbackStates(callbacks, model)
-        self._unsaved_steps = weakref.WeakKeyDictionary(_unsaved_optimizers(model))
+        self._optimizers.begin_training(callbacks)
         fit_progress(model).is_restored = False
         if not self._is_tracking:
             self._is_tracking, self._settings = True, identity.read_settings(model)
@@ -695,27 +684,6 @@ def _read_variables(model: Any) -> Values:
 def _assign(values: Values) -> None:
     for variable, value in values:
         variable.assign(value)
-
-
-def _unsaved_optimizers(model: Any) -> dict[OptimizerWrapper, int]:
-    """Return the steps of the stateful optimizers that train a model but are not part of it."""
-    if NAME == "jax" or not is_initialized():  # A stateless step cannot call such an optimizer.
-        return {}
-    saved = {id(inner_optimizer(x)) for x in saved_optimizers(model).values()}
-    variables = set(map(id, model_variables(model)))
-    return {
-        x: int(to_numpy(x.optimizer.iterations))
-        for x in current().optimizers
-        if isinstance(x, OptimizerWrapper) and id(inner_optimizer(x.optimizer)) not in saved
-        if not variables.isdisjoint(map(id, x.trained)) and _has_state(x.optimizer)
-    }
-
-
-def _has_state(optimizer: Any) -> bool:
-    """Return whether an optimizer's update depends on earlier steps, unlike that of plain SGD."""
-    has_slots = any(len(variable.shape) for variable in optimizer_variables(optimizer))
-    is_scaled = inner_optimizer(optimizer) is not optimizer
-    return has_slots or is_scaled or learning_rate_variable(optimizer) is None
 
 
 def _use_savable_generators(model: Any) -> None:

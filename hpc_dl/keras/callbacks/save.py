@@ -70,6 +70,15 @@ class CheckpointCallback(PreserveRandomState):
     attributes that it sets are then restored too, with a warning if they differ. A callback with
     ``state_dict`` and ``load_state_dict`` decides for itself.
 
+    A restart does not call the hooks of completed epochs again. As with ``BackupAndRestore``, it
+    therefore loses their changes to variables outside ``model.variables``, such as a global one or
+    that of a loss object, unless those are attributes of a callback. Python attributes of layers
+    are lost too, except for ``trainable``, so derive them from the epoch in every
+    ``on_epoch_begin``.
+
+    An optimizer that a custom ``train_step`` calls must be an attribute of the model, unless it has
+    no state. Otherwise ``fit`` raises ``OptionError``.
+
     In Keras 2, layers such as ``Dropout`` are switched to ``tf.random.Generator``; the state of
     other ``tf.random`` operations in a graph cannot be saved. On TensorFlow, data and callbacks
     must not draw from the same global generator, and a tracked ``tf.data`` iterator resumes only on
@@ -82,10 +91,15 @@ class CheckpointCallback(PreserveRandomState):
     optimizers, the metrics and the other callbacks. On a stop signal, or shortly before the job's
     time limit, ``fit`` saves and exits with code 75.
 
-    Each further ``fit`` of a script with the same directory
-    gets a subdirectory, ``fit-2`` and so on. A completed one only restores its result, or
-    raises ``CheckpointError`` if its settings or data have changed. A script that skips finished
-    folds, trials or stages therefore needs a directory for each.
+    Each further ``fit`` of a script with the same directory gets a subdirectory, ``fit-2`` and so
+    on. A completed one only restores its result, or raises ``CheckpointError`` if its settings or
+    data have changed. A script that skips finished folds, trials or stages therefore needs a
+    directory for each. The settings are the plain arguments of the layers, the loss and the
+    optimizer, but not those of a custom ``Model`` or of callbacks. NumPy arrays are compared
+    completely, and other data by the first batch of an epoch.
+
+    A ``CSVLogger`` continues its file, with each epoch once. With ``append=True``, no line is
+    removed, so the file may repeat the epochs between the checkpoint and a crash.
 
     Given a ``Checkpointer`` instead of a directory, the callback only reports the steps to it. The
     script then restores, passes ``initial_epoch``, and places this callback last.
