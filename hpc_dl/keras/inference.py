@@ -22,7 +22,15 @@ from hpc_dl.keras.callbacks.files import runs_on_first_rank
 from hpc_dl.keras.callbacks.metrics import MetricAverageCallback
 from hpc_dl.keras.fitting.arrays import Nested, Samples
 from hpc_dl.keras.fitting.dealing import Dealt
-from hpc_dl.keras.fitting.division import Settings, divide_validation, is_function, parse_data
+from hpc_dl.keras.fitting.division import (
+    TAKE_FIRST,
+    WORKER_OPTIONS,
+    Settings,
+    divide_validation,
+    is_function,
+    parse_data,
+    samples_differ,
+)
 from hpc_dl.keras.fitting.logs import CombineMetrics
 from hpc_dl.keras.fitting.readers import IndexedReader, IterableReader, PipelineReader
 from hpc_dl.keras.fitting.seeds import separate_for_inference
@@ -40,10 +48,6 @@ from hpc_dl.world import current, rank, size
 if TYPE_CHECKING:
     from hpc_dl.prediction import Batch, Indexed, Stream
 
-#: The ranks compare this many rows of their arrays, which may be files that are too large to read.
-_COMPARED_ROWS = 128
-#: The arguments of Keras 2 that a ``PyDataset`` of Keras 3 has itself.
-_WORKER_OPTIONS = ("workers", "use_multiprocessing", "max_queue_size")
 _calls = itertools.count()
 
 
@@ -190,8 +194,8 @@ def predict(
     from hpc_dl import prediction  # It loads the checkpoint package.
 
     _check_model(model, "predict")
-    for name in options.keys() - _WORKER_OPTIONS:
-        raise OptionError.unknown("option", name, _WORKER_OPTIONS)
+    for name in options.keys() - WORKER_OPTIONS:
+        raise OptionError.unknown("option", name, WORKER_OPTIONS)
     for layer in model._flatten_layers() if size() > 1 or to is not None else ():
         if getattr(layer, "stateful", False) and hasattr(layer, "states"):
             raise OptionError(
@@ -298,7 +302,8 @@ def _differs(digest: int) -> bool:
 def _different_data() -> MismatchError:
     return MismatchError(
         "hvd.predict divides the data, so all ranks must pass the same, in the same order. Do not "
-        "shard or shuffle it. If it is random, call keras.utils.set_random_seed(0) first"
+        "shard or shuffle it. If it is random, call keras.utils.set_random_seed(0) first. "
+        f"{TAKE_FIRST}"
     )
 
 
@@ -342,10 +347,8 @@ def _batches_of_arrays(samples: Samples, batch_size: int | None, steps: int | No
     from hpc_dl.prediction import Indexed
 
     count = len(samples)
-    if size() > 1:
-        compared = np.unique(np.linspace(0, count - 1, min(count, _COMPARED_ROWS)).astype(int))
-        if _differs(digest_as_number([count, samples.batch(compared)])):
-            raise _different_data()
+    if samples_differ(samples):
+        raise _different_data()
     rows = batch_size or (max(1, -(-count // steps)) if steps else 32)  # These are Keras' defaults.
     count = min(count, rows * steps) if steps else count
 

@@ -136,6 +136,11 @@ def DistributedOptimizer[OptimizerT: keras.optimizers.Optimizer](  # noqa: N802 
     Clipping, weight decay, loss scaling, moving averages and Keras' own gradient accumulation
     operate on the reduced gradients, as they would on one rank with the full batch.
 
+    Outside ``hvd.fit``, everything before the gradients is per rank, as in Horovod. A masked loss
+    is a mean over the rank's own tokens, and ``BatchNormalization`` sees the rank's own batch
+    unless it has ``synchronized=True``. A custom loop also keeps moving statistics for each rank,
+    and draws the same dropout masks everywhere unless it is seeded with ``seed + hvd.rank()``.
+
     Args:
         optimizer: An optimizer of Keras 3 or Keras 2 (``tf_keras``), including the legacy ones. It
             is modified in place and keeps its state.
@@ -147,6 +152,11 @@ def DistributedOptimizer[OptimizerT: keras.optimizers.Optimizer](  # noqa: N802 
             ``(pattern, compression)`` rules, or a Horovod-style class with ``compress`` and
             ``decompress``.
         sparse_as_dense: Convert sparse gradients to dense ones instead of gathering their rows.
+            On TensorFlow, Keras 3 squares and clips each occurrence of an embedding's row
+            separately, so by default the ranks exchange all occurrences. A lookup that all ranks
+            share and that repeats rows, such as a table of relative positions, then counts once
+            for each rank. This option sums the occurrences first, as JAX and PyTorch do, on any
+            number of ranks. ``shard`` and ``strategy`` sum them only on several ranks.
         gradient_predivide_factor: With ``Average``, divide by this factor before the sum and by the
             remaining factor after it.
         op: ``Average``, ``Sum``, ``Min``, ``Max`` or ``Product``.
@@ -163,7 +173,8 @@ def DistributedOptimizer[OptimizerT: keras.optimizers.Optimizer](  # noqa: N802 
         strategy: The synchronization strategy: a spec such as ``"local_sgd:every=8"``, a mapping,
             or an object from ``hpc_dl.strategies``. By default gradients are all-reduced.
             ``BroadcastGlobalVariablesCallback`` calls ``optimizer.finish()`` after each epoch; a
-            custom loop must call it on every rank before other collectives.
+            custom loop must call it on every rank before other collectives, and broadcast the
+            statistics of batch norm before it evaluates.
         shard: ``"optimizer"`` shards the optimizer state across the ranks (ZeRO-1). ``"gradients"``
             also shards the gradients (ZeRO-2). The former keeps full gradients until they are
             reduced, and all-reduces them with ``global_clipnorm`` or over ``torch`` or Horovod. The
@@ -509,7 +520,8 @@ class OptimizerWrapper:
     def gather_during_forward(self, model: Any) -> None:
         """Overlap the all-gather of updated weights with the next forward pass of ``model``.
 
-        Each layer waits only for its own weights. This has no effect without ``shard``.
+        Each layer waits only for its own weights. This has no effect without ``shard``. Call
+        ``wait()`` before anything else reads or changes weights after a step.
 
         Raises:
             OptionError: The optimizer's variables are not known yet, or another optimizer also

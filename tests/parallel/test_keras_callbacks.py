@@ -169,7 +169,7 @@ def test_an_optimizer_that_is_not_distributed_is_found_out(rows):
     net.compile(keras.optimizers.SGD(0.1), "mse")
     callback = hvd.callbacks.BroadcastGlobalVariablesCallback(0)
     with pytest.raises(ReplicaDivergenceError, match="after the first step the replicas differ"):
-        net.fit(*shard(0, rows), batch_size=6, verbose=0, callbacks=[callback])
+        net.fit(*shard(0, rows), batch_size=3, verbose=0, callbacks=[callback])
 
 
 class Alone(keras.callbacks.Callback):

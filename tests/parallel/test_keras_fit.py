@@ -512,6 +512,21 @@ def test_a_sharded_pipeline_is_refused_but_not_a_subsample(tf):
     assert hvd.fit(network(), data.shard(3, 0).batch(4), **QUIET).params["steps"] == 2
 
 
+@pytest.mark.skipif(BACKEND != "torch", reason="the other backends need not import torch")
+def test_our_loader_is_refused_only_if_it_shards():
+    import torch
+
+    from hpc_dl.torch import DataLoader
+
+    several_ranks()
+    x, y = samples(12, "float32")
+    data = torch.utils.data.TensorDataset(torch.tensor(x), torch.tensor(y))
+    with pytest.raises(MismatchError, match="sharded already"):
+        hvd.fit(network(), DataLoader(data, 4), **QUIET)
+    found = hvd.fit(network(), DataLoader(data, 4, rank=0, size=1), epochs=2, **QUIET)
+    assert_same_training(found, network().fit(x, y, 4, epochs=2, **QUIET))
+
+
 @pytest.mark.parametrize("kind", ["arrays", "dataset", "pipeline", "generator", "list"])
 def test_a_function_of_rank_and_size(kind, request, caplog):
     def function(x, y):
@@ -783,6 +798,11 @@ def test_data_that_differs_between_ranks_is_refused():
     for message, arguments in cases:
         with pytest.raises(MismatchError, match=message):
             hvd.fit(network(), verbose=0, **arguments)
+    rounded = x * (1 + 1e-6 * hvd.rank())
+    with pytest.raises(MismatchError, match="broadcast_object"):
+        hvd.fit(network(), rounded, y, **QUIET)
+    found = hvd.fit(network(), hvd.broadcast_object(rounded), y, **QUIET)
+    assert_same_training(found, network().fit(x, y, **QUIET))
 
 
 @without_jax

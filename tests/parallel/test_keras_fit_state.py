@@ -2,6 +2,7 @@
 
 import contextlib
 import importlib
+import os
 
 import keras
 import numpy as np
@@ -156,6 +157,43 @@ def test_an_optimizer_outside_the_model_is_distributed(package, folder, device):
 
 
 @without_jax
+@pytest.mark.parametrize("package", PACKAGES)
+def test_a_plain_optimizer_is_refused_only_if_a_resume_would_lose_it(package, folder):
+    package = package_or_skip(package)
+
+    def train(name, holder=None, *callbacks):
+        optimizer = package.optimizers.SGD(0.05, 0.5)
+        model = wrapper_of(package, network(package), lambda: optimizer)
+        callback = package.callbacks.Callback()
+        if holder is not None:
+            optimizer.build(model.inner.trainable_weights)
+            {"model": model, "callback": callback}[holder].second_optimizer = optimizer
+        model.fit(X, Y, 6, callbacks=[saving(folder / name), callback, *callbacks], **QUIET)
+        return model.get_weights()
+
+    with pytest.raises(OptionError, match="attribute of the model"):
+        train("global")
+    expected = train("whole", "model")
+    for holder in ("model", "callback"):
+        with pytest.raises(InterruptedError):
+            train(holder, holder, before_batch(package, 2, crash))
+        assert furthest(train(holder, holder), expected) == 0
+
+
+@without_jax
+def test_an_optimizer_that_each_step_creates_is_not_refused(folder):
+    def train(fit, *callbacks):
+        model = wrapper_of(keras, network(), lambda: keras.optimizers.SGD(0.05, 0.5))
+        model.run_eagerly = True
+        fit(model, X, Y, 6, callbacks=list(callbacks), **QUIET)
+        return model.get_weights()
+
+    expected = train(keras.Model.fit)
+    assert furthest(train(hvd.fit, saving(folder / "divided")), expected) < 1e-5
+    assert furthest(train(keras.Model.fit, saving(folder / "plain")), expected) == 0
+
+
+@without_jax
 def test_an_optimizer_inside_a_distributed_one_is_not_distributed_again():
     optimizer = keras.optimizers.LossScaleOptimizer(keras.optimizers.SGD(0.05), initial_scale=1.0)
     hvd.fit(wrapper_of(keras, network(), lambda: optimizer), X, Y, 6, **QUIET)
@@ -169,6 +207,20 @@ def test_a_plain_optimizer_is_refused_once_the_weights_differ():
     model = network()
     with pytest.raises(ReplicaDivergenceError, match=r"first step.*hvd\.DistributedOptimizer"):
         model.fit(own(X), own(Y), 1, callbacks=[broadcast(0)], **QUIET)
+
+
+def test_a_later_callback_may_average_the_weights_of_a_plain_optimizer():
+    model = network()
+
+    def average(batch, logs):
+        weights = averaging.model.get_weights()  # On JAX, this property fetches the variables.
+        model.set_weights([to_numpy(hvd.allreduce(x)) for x in weights])
+
+    averaging = keras.callbacks.LambdaCallback(on_train_batch_end=average)
+    callbacks = [hvd.callbacks.BroadcastGlobalVariablesCallback(0), averaging]
+    model.fit(own(X), own(Y), 6 // hvd.size(), callbacks=callbacks, **QUIET)
+    expected = network().fit(X, Y, 6, **QUIET).model
+    assert furthest(model.get_weights(), expected.get_weights()) < 1e-5
 
 
 @without_jax
@@ -235,6 +287,10 @@ def test_several_writers_of_one_file_are_refused(folder, tmp_path, monkeypatch):
     (disk := tmp_path / f"disk{hvd.rank()}").mkdir()
     monkeypatch.setattr(files, "_existing_directory", lambda path: disk)
     train(folder / "log.csv")
+
+
+def test_all_ranks_may_log_to_the_null_device():
+    assert not files.written_files([keras.callbacks.CSVLogger(os.devnull)], network())
 
 
 def test_a_remote_monitor_runs_on_the_first_rank():

@@ -57,6 +57,8 @@ class BroadcastGlobalVariablesCallback(ModelCallback):
         self.root_rank = root_rank
         self.broadcast_done = False
         self._checks_step = False
+        self._has_stepped = False
+        """Whether this ``fit`` has taken a step since the broadcast."""
         self._last_optimizer: weakref.ref[Any] | None = None
         """The optimizer of the last ``fit``; another model, or ``compile``, has another one."""
         self._local = LocalVariables(global_process_set, scale=False)
@@ -89,6 +91,7 @@ class BroadcastGlobalVariablesCallback(ModelCallback):
         self.broadcast_done = self.broadcast_done or global_process_set.is_single()
         is_reduced = bool(distributions_of(self.model)) or has_custom_step(self.model)
         self._checks_step = not (is_reduced or self.broadcast_done)
+        self._has_stepped = False
         if self.broadcast_done:
             return
         if backend.NAME == "jax":  # A stateless step creates no further variables.
@@ -99,20 +102,25 @@ class BroadcastGlobalVariablesCallback(ModelCallback):
         else:
             call_before_first_batch(self.model, self._build_and_broadcast)
 
-    def on_train_batch_end(self, batch: int, logs: dict[str, Any] | None = None) -> None:
-        """Broadcast after the first batch if that was impossible before.
+    def on_train_batch_begin(self, batch: int, logs: dict[str, Any] | None = None) -> None:
+        """Compare the weights once all callbacks have ended the first step.
 
         Raises:
             ReplicaDivergenceError: The optimizer is not distributed, and the first step has given
                 the ranks different weights. Raised on every rank.
         """
-        if not self.broadcast_done:
-            self._broadcast()
-            self.broadcast_done = True
-        elif self._checks_step:
+        if self._checks_step and self._has_stepped:
             # The weights are the proof, because the gradients may be reduced in many other ways.
             self._checks_step = False
             self._compare_unreduced("the first step")
+
+    def on_train_batch_end(self, batch: int, logs: dict[str, Any] | None = None) -> None:
+        """Broadcast after the first batch if that was impossible before."""
+        if self.broadcast_done:
+            self._has_stepped = True
+        else:
+            self._broadcast()
+            self.broadcast_done = True
 
     def on_epoch_end(self, epoch: int, logs: dict[str, Any] | None = None) -> None:
         """Synchronize the weights of a strategy, or compare them if there is no reduction.
@@ -142,7 +150,8 @@ class BroadcastGlobalVariablesCallback(ModelCallback):
                 "that no distributed optimizer trains. Wrap each optimizer in "
                 "hvd.DistributedOptimizer, load a saved model with hvd.load_model, or call "
                 "hvd.fit(model, ...). If the weights are meant to differ, pass them as "
-                "local_variables"
+                "local_variables. If the script averages them itself, replace this callback with "
+                "a call of hvd.broadcast_global_variables(0, model)"
             ) from error
 
     def _build_and_broadcast(self, data: Any) -> None:

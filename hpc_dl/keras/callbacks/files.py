@@ -38,8 +38,13 @@ def written_files(callbacks: Sequence[Any], model: Any) -> Files:
             kind = getattr(package.callbacks, name, None)
             # A subclass, such as BestModelCheckpoint, may write on one rank only.
             paths = [getattr(x, attribute) for x in callbacks if type(x) is kind]
-            files |= {os.path.abspath(path): name for path in paths}
+            files |= {os.path.abspath(path): name for path in paths if not _is_device(path)}
     return files
+
+
+def _is_device(path: str | os.PathLike[str]) -> bool:
+    """Return whether a path is a pipe or a device, like ``os.devnull``, which ranks may share."""
+    return os.path.exists(path) and not (os.path.isfile(path) or os.path.isdir(path))
 
 
 def check_single_writers(files: Files, process_set: ProcessSet) -> None:

@@ -61,8 +61,11 @@ log = logging.getLogger("hpc_dl")
 #: The ranks compare this many rows of their arrays, which may be files that are too large to read.
 _COMPARED_ROWS = 128
 #: The arguments of Keras 2's ``fit`` that a ``PyDataset`` of Keras 3 has itself.
-_WORKER_OPTIONS = ("workers", "use_multiprocessing", "max_queue_size")
+WORKER_OPTIONS = ("workers", "use_multiprocessing", "max_queue_size")
 _SEED_IT = "call keras.utils.set_random_seed(0) before the data is created, shuffled or split"
+TAKE_FIRST = (
+    "If each rank has computed it, and GPUs round differently, pass hvd.broadcast_object(data)"
+)
 
 
 @dataclass(frozen=True)
@@ -298,7 +301,7 @@ def _reader(data: Any, settings: Settings) -> Reader:
 
 
 def _indexed_reader(share: Share, settings: Settings) -> Reader:
-    workers = {name: x for name, x in settings.options.items() if name in _WORKER_OPTIONS}
+    workers = {name: x for name, x in settings.options.items() if name in WORKER_OPTIONS}
     return IndexedReader(share, keras_of(settings.model) is not keras, workers)
 
 
@@ -365,7 +368,8 @@ def _refuse_shards(data: Any, what: str) -> None:
         samplers = [getattr(x, "sampler", None) for x in (data, batch_sampler)]
         places = [getattr(x, "rank", None) for x in (batch_sampler, *samplers)]
         places = [x for x in places if isinstance(x, int)]
-        if is_instance(data, "hpc_dl.torch.loading.loader", "DataLoader"):
+        is_ours = is_instance(data, "hpc_dl.torch.loading.loader", "DataLoader")
+        if is_ours and data._sampler.size > 1:
             places.append(rank())
     if _differs(zlib.crc32(repr(places).encode())):
         raise MismatchError(
@@ -399,11 +403,17 @@ def _digests(dataset: Any, index: int, seed: int) -> Array:
 
 def _compare_samples(samples: Samples, what: str) -> None:
     _compare_lengths(len(samples), "samples", what)
-    if size() == 1:
-        return
-    rows = np.unique(np.linspace(0, len(samples) - 1, _COMPARED_ROWS).astype(int))
-    if _differs(digest_as_number(samples.batch(rows))):
+    if samples_differ(samples):
         raise _different_data(what, "rows")
+
+
+def samples_differ(samples: Samples) -> bool:
+    """Return whether the ranks' arrays differ in length, or in some rows. Collective."""
+    if size() == 1:
+        return False
+    count = len(samples)
+    rows = np.unique(np.linspace(0, count - 1, min(count, _COMPARED_ROWS)).astype(int))
+    return _differs(digest_as_number([count, samples.batch(rows)]))
 
 
 def _compare_lengths(count: int | None, unit: str, what: str) -> None:
@@ -418,7 +428,7 @@ def _different_data(what: str, difference: str) -> MismatchError:
     return MismatchError(
         f"hvd.fit divides the data, so all ranks must pass the same, but their {what} data has "
         f"different {difference}. If it is random, {_SEED_IT}. If the script has divided it "
-        f"already, pass all of it, or {FUNCTION}"
+        f"already, pass all of it, or {FUNCTION}. {TAKE_FIRST}"
     )
 
 
