@@ -2,8 +2,12 @@
 
     python tools/record_stored.py COMMIT FOLDER PROGRAM...
 
-A program is one of `tests/support/stored_programs.py`, or `run` for the run directory of
-`tests/support/stored_runs.py`.
+A program is one of `tests/support/stored_programs.py`, or one of these:
+
+    checkpoints   the training of `tests/support/stored_training.py`
+    packed        a packed dataset
+    prediction    a complete and an interrupted `hvd.predict(to=...)`
+    run           the run directory of `tests/support/stored_runs.py`
 """
 
 import argparse
@@ -35,11 +39,21 @@ def export(commit: str, folder: Path) -> None:
         (folder / name).rename(folder / "hpc_dl" / name)
 
 
-def record_checkpoint(package: Path, release: str, name: str, ranks: int) -> None:
+def record_program(package: Path, release: str, name: str, ranks: int) -> None:
     """Run a program in processes of its own, since it saves the generators of all frameworks."""
     shutil.rmtree(stored_runs.STORED / release / name, ignore_errors=True)
     mpirun = ["mpirun", "--allow-run-as-root", "--oversubscribe", "--bind-to", "none"]
-    command = [*mpirun, "-n", str(ranks), sys.executable, "stored_programs.py", release, name]
+    on_ranks = [*mpirun, "-n", str(ranks), sys.executable]
+    stored = "../golden/stored"  # Stored files may hold these arguments, so they are relative.
+    if name == "checkpoints":
+        command = [*on_ranks, "stored_training.py", f"{stored}/{release}"]
+    elif name == "packed":
+        pack = [sys.executable, "-m", "hpc_dl.cli", "data", "pack"]
+        command = [*pack, f"{stored}/rows.jsonl", f"{stored}/{release}/packed"]
+    elif name == "prediction":  # On several ranks, the failure of one would hang the others.
+        command = [sys.executable, "stored_programs.py", release, name]
+    else:
+        command = [*on_ranks, "stored_programs.py", release, name]
     environment = os.environ | {"PYTHONPATH": str(package), "KERAS_BACKEND": "tensorflow"}
     subprocess.run(command, cwd=SUPPORT, env=environment, check=True, timeout=600)
 
@@ -84,7 +98,7 @@ def main() -> None:
         export(options.commit, package)
         for name in options.programs:
             if name != "run":
-                record_checkpoint(package, options.release, name, options.ranks)
+                record_program(package, options.release, name, options.ranks)
         if "run" in options.programs:
             record_run(package, options.release)
 

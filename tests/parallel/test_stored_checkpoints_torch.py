@@ -11,6 +11,7 @@ from stored_training import BATCH, SAVED_STEP, VALUES, Training
 
 import hpc_dl.torch as hvd
 from hpc_dl.checkpoint import Checkpointer, Store
+from hpc_dl.observe.identity import saved_command
 
 pytestmark = [
     pytest.mark.ranks(2),
@@ -19,13 +20,15 @@ pytestmark = [
 ]
 
 STORED = Path(__file__).parents[1] / "golden" / "stored"
+RELEASES = ["92707bf", "91a63e8", "9791634", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0"]
 
 
 def test_the_stored_checkpoints_resume(tmp_path, monkeypatch):
     # As cases of a parametrized test, some releases would not run on the two ranks that saved them.
-    for release in ("92707bf", "91a63e8", "9791634", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0"):
-        (entry,) = Store(STORED / release / "checkpoints").entries()
-        monkeypatch.setattr(sys, "argv", entry.manifest.facts["command"].split())
+    for release in RELEASES:
+        folder = STORED / release / "checkpoints"
+        (entry,) = Store(folder).entries()
+        monkeypatch.setattr(sys, "argv", saved_command(folder, entry.manifest.facts).split())
         resume(release, tmp_path / release)
 
 

@@ -1,4 +1,4 @@
-"""The checkpoints that earlier releases saved in mid-epoch open, and their programs continue."""
+"""The checkpoints and predictions that the releases stored open, and their programs continue."""
 
 import json
 import shutil
@@ -7,10 +7,11 @@ from unittest import mock
 
 import numpy as np
 import pytest
-from stored_programs import PROGRAMS, STORED
+from stored_programs import PROGRAMS, STORED, X, predict, read_prediction
 
 from hpc_dl import world
 from hpc_dl.checkpoint import Store
+from hpc_dl.observe.identity import saved_command
 
 pytestmark = pytest.mark.system
 
@@ -37,11 +38,34 @@ TORCH = [
     ("0.6.0", "diloco", 1),
     ("0.6.0", "post_local", 1),
     ("0.6.0", "server", 1),
+    ("0.7.0", "loader", 4),
+    ("0.7.0", "stream", 4),
+    ("0.7.0", "best", 4),
+    ("0.7.0", "topk", 4),
+    ("0.7.0", "eden_warmup", 4),
+    ("0.7.0", "auto", 4),
+    ("0.7.0", "delayed", 4),
+    ("0.7.0", "diloco", 4),
+    ("0.7.0", "post_local", 4),
+    ("0.7.0", "server", 4),
 ]
-LIGHTNING = [("0.5.0", "lightning", 1), ("0.6.0", "lightning", 1)]
-KERAS = [("0.5.0", "keras_dataset", 1), ("0.6.0", "keras_dataset", 1), ("0.6.0", "keras_fit", 1)]
+LIGHTNING = [("0.5.0", "lightning", 1), ("0.6.0", "lightning", 1), ("0.7.0", "lightning", 4)]
+KERAS = [
+    ("0.5.0", "keras_dataset", 1),
+    ("0.6.0", "keras_dataset", 1),
+    ("0.6.0", "keras_fit", 1),
+    ("0.7.0", "keras_dataset", 4),
+    ("0.7.0", "keras_divided", 4),
+]
+PREDICTIONS = ["0.7.0"]
 #: This run now gets the default warm-up, so it takes other steps from the restored weights.
 DIFFERENT_STEPS = {("0.5.0", "eden")}
+
+
+def of_first_rank(folder):
+    world.init_framework()
+    paths = world.current().comm.allgather(np.frombuffer(bytes(folder), np.uint8))
+    return paths[0].tobytes().decode()
 
 
 def resume(release, program, schema, tmp_path):
@@ -52,11 +76,9 @@ def resume(release, program, schema, tmp_path):
     Store(folder).verify(entry)
     assert entry.manifest.schema == schema
 
-    world.init_framework()
-    paths = world.current().comm.allgather(np.frombuffer(bytes(folder), np.uint8))
     # The same command continues the run. With another seed, only what is restored can be right.
-    with mock.patch.object(sys, "argv", entry.manifest.facts["command"].split()):
-        found = PROGRAMS[program](paths[0].tobytes().decode(), seed=100)
+    with mock.patch.object(sys, "argv", saved_command(folder, entry.manifest.facts).split()):
+        found = PROGRAMS[program](of_first_rank(folder), seed=100)
     expected = json.loads((folder / "expected.json").read_text())[world.rank()]
     assert np.shape(found) == np.shape(expected)
     assert np.isfinite(found).all()
@@ -88,6 +110,21 @@ def test_keras_continues(release, program, schema, tmp_path):
     resume(release, program, schema, tmp_path)
 
 
+@pytest.mark.ranks(2)
+@pytest.mark.needs("pyarrow")
+@pytest.mark.parametrize("release", PREDICTIONS)
+def test_a_prediction_continues(release, tmp_path, monkeypatch):
+    shutil.copytree(STORED / release / "prediction", tmp_path, dirs_exist_ok=True)
+    monkeypatch.setattr(sys, "argv", ["stored_programs.py", release, "prediction"])
+    expected = json.loads((tmp_path / "expected.json").read_text())
+    # Only the stored seed gives the same noise. The first batch is computed to verify it.
+    for name, stored in (("half", range(2, 10)), ("whole", range(2, len(X)))):
+        folder = of_first_rank(tmp_path / name)
+        assert not set(predict(folder, seed=100)).intersection(stored)
+        assert read_prediction(folder) == expected
+
+
 def test_the_tables_list_all_recorded_programs():
     recorded = {path.parts[-3:-1] for path in STORED.glob("*/*/expected.json")}
-    assert recorded == {row[:2] for row in (*TORCH, *LIGHTNING, *KERAS)}
+    predictions = [(release, "prediction") for release in PREDICTIONS]
+    assert recorded == {row[:2] for row in (*TORCH, *LIGHTNING, *KERAS, *predictions)}

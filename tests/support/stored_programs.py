@@ -5,6 +5,7 @@ and returns the weights with which it has begun and those after each step. `tool
 runs them with the code of a release, so they may use only what that release has.
 """
 
+import contextlib
 import functools
 import json
 import shutil
@@ -129,6 +130,48 @@ def optimizer(folder, seed, compression=None, **options):
     return trace
 
 
+def best(folder, seed):
+    """Keep an early step under a name. Its weights follow those of each step in the result."""
+    from hpc_dl.checkpoint import load
+
+    model, wrapped, train = _torch_training(seed)
+    with Checkpointer(folder, every_steps=SAVED_STEP) as checkpoint:
+        done = checkpoint.track(model=model, optimizer=wrapped).restore() or 0
+        trace = [_flat(model.parameters())]
+        for step in range(done + 1, STEPS + 1):
+            trace.append(train(slice(step + world.rank(), None, BATCH)))
+            checkpoint.step(step)
+            if step == 2:
+                checkpoint.save(name="best")
+    load(folder, name="best", model=model)
+    return [weights + _flat(model.parameters()) for weights in trace]
+
+
+def predict(to, seed, stop=None):
+    """Add noise to each sample, or fail at the sample `stop`. Return the computed samples."""
+    import torch
+
+    import hpc_dl.torch as hvd
+
+    def function(indices):
+        if stop in indices.tolist():
+            raise InterruptedError
+        seen.extend(indices.tolist())
+        return {"noisy": torch.from_numpy(X)[indices] + torch.rand(len(indices), 1)}
+
+    hvd.init()
+    torch.manual_seed(seed)
+    seen = []
+    hvd.predict(function, range(len(X)), batch_size=2, to=to)
+    return seen
+
+
+def read_prediction(folder):
+    import pyarrow.parquet
+
+    return pyarrow.parquet.read_table(folder)["noisy"].to_pylist()
+
+
 def auto(folder, seed):
     """Train with `compression="auto"`, which chooses as on a very slow network."""
     import torch
@@ -199,7 +242,7 @@ def lightning(folder, seed):
     return [*trace, _flat(module.parameters())]
 
 
-def keras_fit(folder, seed, is_horovod_form=False):
+def keras_fit(folder, seed, is_horovod_form=False, batch_size=BATCH):
     """Fit a Keras model with `hvd.fit` on arrays, or with `model.fit` on a `tf.data` pipeline."""
     import keras
     import tensorflow as tf
@@ -224,7 +267,7 @@ def keras_fit(folder, seed, is_horovod_form=False):
         data = tf.data.Dataset.from_tensor_slices((X, Y)).shard(hvd.size(), hvd.rank())
         model.fit(data.shuffle(len(X), seed=hvd.rank()).batch(BATCH), shuffle=False, **options)
     else:
-        hvd.fit(model, X, Y, batch_size=BATCH, **options)
+        hvd.fit(model, X, Y, batch_size=batch_size, **options)
     note()
     return trace
 
@@ -241,12 +284,14 @@ PROGRAMS = {
     "eden": _with(compression="eden"),
     "eden_warmup": _with(compression="eden:warmup=2"),
     "auto": auto,
+    "best": best,
     "delayed": _with(strategy="allreduce:delayed=1"),
     "diloco": _with(strategy="diloco:every=3,lr=0.7,momentum=0.9"),
     "post_local": _with(strategy="post_local:every=2,start=7"),
     "server": _with(strategy="parameter_server"),
     "lightning": lightning,
-    "keras_fit": keras_fit,
+    "keras_fit": keras_fit,  # Up to 0.6.0, `hvd.fit` gave each rank a whole batch.
+    "keras_divided": functools.partial(keras_fit, batch_size=2 * BATCH),
     "keras_dataset": functools.partial(keras_fit, is_horovod_form=True),
 }
 
@@ -259,11 +304,25 @@ def record(release, name):
     traces = world.current().comm.allgather(np.array(trace[SAVED_STEP:]))
     if world.rank() == 0:
         for path in folder.iterdir():
-            if not path.name.startswith(f"step-{SAVED_STEP:09d}"):
+            if not path.name.startswith((f"step-{SAVED_STEP:09d}", "_")):
                 shutil.rmtree(path) if path.is_dir() else path.unlink()
         (folder / "expected.json").write_text(json.dumps(np.round(traces[:2], 7).tolist()) + "\n")
 
 
+def record_prediction(release):
+    """Keep a prediction that has failed halfway, and the result of its continuation."""
+    folder = STORED / release / "prediction"
+    with contextlib.suppress(InterruptedError):
+        predict(folder / "half", seed=0, stop=len(X) // 2)
+    (folder / "half.partial" / "lock.1" / "directory").write_text("/recorded/root/half.partial")
+    shutil.copytree(folder / "half.partial", folder / "whole.partial")
+    predict(folder / "whole", seed=0)
+    (folder / "expected.json").write_text(json.dumps(read_prediction(folder / "whole")) + "\n")
+
+
 if __name__ == "__main__":
     socket.gethostname = lambda: "node1"  # Checkpoints list their hosts.
-    record(*sys.argv[1:])
+    if sys.argv[2] == "prediction":
+        record_prediction(sys.argv[1])
+    else:
+        record(*sys.argv[1:])

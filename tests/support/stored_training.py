@@ -1,17 +1,13 @@
 """A small training that every release can run, and whose checkpoints `tests/golden/stored` keeps.
 
-To add a release, run this file with that release's code, from the directory `tests/support`:
-
-    mpirun -n 2 python stored_training.py ../golden/stored/VERSION
-    hpc-dl data pack ../golden/stored/rows.jsonl ../golden/stored/VERSION/packed
-
-It saves in the middle of an epoch, trains on, and records in `expected.json` what it arrived at.
-The file `checkpoints/room` only reserves disk space, and need not be kept.
+`tools/record_stored.py` runs it with the code of a release. It saves in the middle of an epoch,
+trains on, and records in `expected.json` what it arrived at.
 """
 
 import json
 import random
 import shutil
+import socket
 import sys
 from pathlib import Path
 
@@ -25,7 +21,8 @@ from hpc_dl.data import ShardedSampler
 SAMPLES, BATCH, SAVED_STEP = 24, 2, 9
 #: The script's own values. Earlier releases cannot track them, and the set needs schema 4.
 VALUES = {
-    release: {"best": 0.25, "seen": {1, 2}} for release in ("0.3.0", "0.4.0", "0.5.0", "0.6.0")
+    release: {"best": 0.25, "seen": {1, 2}}
+    for release in ("0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0")
 }
 
 
@@ -98,9 +95,11 @@ def main(folder):
     }
     if hvd.rank() == 0:
         (folder / "expected.json").write_text(json.dumps(expected) + "\n")
-        for lock in (folder / "checkpoints").glob("lock*"):
-            shutil.rmtree(lock)
+        for path in (folder / "checkpoints").iterdir():
+            if not path.name.startswith((f"step-{SAVED_STEP:09d}", "_")):
+                shutil.rmtree(path) if path.is_dir() else path.unlink()
 
 
 if __name__ == "__main__":
+    socket.gethostname = lambda: "node1"  # Checkpoints list their hosts.
     main(Path(sys.argv[1]))
