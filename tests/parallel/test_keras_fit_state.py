@@ -18,8 +18,10 @@ from hpc_dl.checkpoint.store import Store
 from hpc_dl.cli.checkpoint import command as checkpoint_command
 from hpc_dl.errors import OptionError, ReplicaDivergenceError, UnsupportedError
 from hpc_dl.keras.backend import to_numpy
-from hpc_dl.keras.callbacks import files
+from hpc_dl.keras.callbacks import files, metrics
 from hpc_dl.keras.callbacks.resume import completed_fits
+from hpc_dl.observe import read_metrics
+from hpc_dl.world import reports
 
 pytestmark = [
     pytest.mark.system,
@@ -431,3 +433,30 @@ def test_a_fit_that_builds_on_an_extended_one_is_refused(folder):
     train("stages", 1, is_independent=False)
     with pytest.raises(CheckpointError, match=r"(?s)earlier fit\(\).*delete"):
         train("stages", 2, is_independent=False)
+
+
+@pytest.mark.parametrize("initial_epoch", [0, 2])
+def test_a_later_fit_keeps_the_reports_of_earlier_ones(initial_epoch, folder, monkeypatch):
+    def start(name, crashes_at=None):
+        monkeypatch.setenv("HPC_DL_RUN_DIR", str(folder / name))
+        monkeypatch.setattr(metrics, "_reported", {})
+        model = network()
+        common = [saving(folder / name / "checkpoints"), before_batch(keras, crashes_at, crash)]
+        try:
+            for first in (0, initial_epoch):
+                callbacks = [*common, hvd.callbacks.ReportCallback()]
+                hvd.fit(
+                    model, X, Y, 6, first + 2, initial_epoch=first, callbacks=callbacks, **QUIET
+                )
+        finally:
+            reports.close(complete=False)
+        hvd.barrier()
+        records = read_metrics(folder / name / "metrics.jsonl")
+        return [(record["epoch"], record["step"], record["loss"]) for record in records]
+
+    expected = start("whole")
+    assert [record[:2] for record in expected] == [(1, 3), (2, 6), (3, 9), (4, 12)]
+    for batch in (6, 10):  # before the second fit's first save, and within its second epoch
+        with pytest.raises(InterruptedError):
+            start(f"crash-{batch}", batch)
+        assert start(f"crash-{batch}") == expected
