@@ -143,6 +143,7 @@ def compare(case):
 @pytest.mark.usefixtures("device")
 @pytest.mark.parametrize("package", PACKAGES)
 @pytest.mark.parametrize("program", PROGRAMS)
+@pytest.mark.promise("**`hvd.fit` equals `model.fit`**")
 def test_unequal_and_empty_shares(program, package):
     if not is_available(program, package):
         pytest.skip("this Keras lacks a part of the program")

@@ -85,6 +85,7 @@ def data_of(kind, package, count):
 
 @pytest.mark.parametrize("package", PACKAGES)
 @pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.promise("`hvd.evaluate` and `hvd.predict` give Keras' results")
 def test_results_equal_those_of_one_process(package, kind, device, caplog):
     package = package_or_skip(package)
     model = network(package)

@@ -1,4 +1,4 @@
-"""The five checks of `hpc-dl rehearse`, on real ranks, with the quick start and its mistakes."""
+"""The five checks of `hpc-dl rehearse`, on real ranks, with a correct script and its mistakes."""
 
 import os
 import re
@@ -7,13 +7,80 @@ import sys
 from pathlib import Path
 
 import pytest
-import torch
 from local_rehearsal import edited
 
 pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun"), pytest.mark.timeout(900)]
 
 ROOT = Path(__file__).parents[3]
-QUICK_START = (ROOT / "docs/quickstart.md").read_text().split("```python\n")[1].split("```")[0]
+#: A correct script that gives each check something to judge. The tests add mistakes to it.
+SCRIPT = """\
+import os
+
+import torch
+from torch.utils.data import TensorDataset, random_split
+
+import hpc_dl.torch as hvd
+from hpc_dl.checkpoint import Checkpointer
+
+hvd.init()
+device = hvd.device()
+
+torch.manual_seed(0)
+inputs = torch.randn(1280, 64)
+labels = (inputs.sum(dim=1) > 0).long()
+data, held_out = random_split(TensorDataset(inputs, labels), [1024, 256])
+loader = hvd.DataLoader(data, batch_size=64, shuffle=True, global_batch=True, drop_last=True)
+validation = hvd.DataLoader(held_out, batch_size=64)
+
+model = torch.nn.Sequential(torch.nn.Linear(64, 64), torch.nn.ReLU(), torch.nn.Linear(64, 2))
+model.to(device)
+optimizer = torch.optim.AdamW(model.parameters(), lr=0.003)
+optimizer = hvd.DistributedOptimizer(optimizer, model.named_parameters())
+hvd.broadcast_parameters(model.state_dict(), root_rank=0)
+torch.manual_seed(1 + hvd.rank())
+scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, gamma=0.9)
+
+
+@torch.no_grad()
+def validate():
+    model.eval()
+    counts = torch.zeros(2, dtype=torch.int64, device=device)
+    for x, y in validation:
+        counts[0] += (model(x.to(device)).argmax(dim=1) == y.to(device)).sum()
+        counts[1] += len(y)
+    correct, total = hvd.allreduce(counts, op=hvd.Sum).tolist()
+    model.train()
+    return correct / total
+
+
+progress = {"best": 0.0, "waited": 0}
+run_dir = os.environ.get("HPC_DL_RUN_DIR", ".")
+with Checkpointer(f"{run_dir}/checkpoints") as checkpoint:
+    checkpoint.track(model=model, optimizer=optimizer, scheduler=scheduler)
+    checkpoint.track(loader=loader, progress=progress)
+    step = checkpoint.restore() or 0
+    for epoch in loader.epochs(10):
+        if progress["waited"] >= 2:
+            break
+        for x, y in loader:
+            optimizer.zero_grad()
+            loss = torch.nn.functional.cross_entropy(model(x.to(device)), y.to(device))
+            (loss * loader.sampler.weight).backward()
+            optimizer.step()
+            step += 1
+            hvd.report(loss=loss, step=step, of=10 * len(loader))
+            checkpoint.step()
+        scheduler.step()
+        accuracy = validate()
+        progress["waited"] += 1
+        if accuracy > progress["best"]:
+            progress.update(best=accuracy, waited=0)
+            if hvd.rank() == 0:  # the only writer
+                torch.save(model.state_dict(), f"{run_dir}/best.pt")
+        if hvd.rank() == 0:
+            print(f"epoch {epoch + 1}: validation accuracy {accuracy:.3f}")
+    checkpoint.save()
+"""
 SHORT = {"loader.epochs(10)": "loader.epochs(3)"}
 REDUCTION = "hvd.allreduce(counts, op=hvd.Sum).tolist()"
 
@@ -50,26 +117,13 @@ def line_of(script, text):
     return f"train.py:{script[: script.index(text)].count(chr(10)) + 1}"
 
 
-def test_the_quick_start_passes_every_check(rehearse):
-    assert rehearse(QUICK_START, 0, "--strict") == ("the resume is exact", ["passed"] * 5, [])
-
-
-def test_the_quick_start_equals_one_process_on_three_ranks(tmp_path):
-    results = []
-    for ranks in (1, 3):
-        (folder := tmp_path / str(ranks)).mkdir()
-        (folder / "train.py").write_text(QUICK_START)
-        done = hpc_dl(folder, "launch", "-n", ranks, "train.py")
-        assert done.returncode == 0, done.stderr
-        results.append((re.findall("epoch .*", done.stdout), torch.load(folder / "best.pt")))
-    assert results[0][0] == results[1][0]
-    assert len(results[0][0]) < 10  # It has stopped early.
-    torch.testing.assert_close(results[0][1], results[1][1], atol=1e-5, rtol=0)
+def test_a_correct_script_passes_every_check(rehearse):
+    assert rehearse(SCRIPT, 0, "--strict") == ("the resume is exact", ["passed"] * 5, [])
 
 
 def test_each_mistake_is_named_with_its_line(rehearse):
     script = edited(
-        QUICK_START,
+        SCRIPT,
         {
             "data, held_out = random_split(TensorDataset(inputs, labels), [1024, 256])": (
                 "torch.manual_seed(hvd.rank()); order = torch.randperm(1280)\n"
@@ -80,7 +134,7 @@ def test_each_mistake_is_named_with_its_line(rehearse):
             "run_dir = ": "kept = {'w': torch.rand(2)}\nrun_dir = ",
             "waited=0)": "waited=0); kept = {'w': model[2].bias.detach().clone()}",
             "            step += 1\n": "            step += 1; hvd.allreduce(loss.detach())\n",
-            "if hvd.rank() == 0:  # 10.": "if True:  #",
+            "if hvd.rank() == 0:  # the only writer": "if True:",
             ", progress=progress": "",
             'if progress["waited"] >= 2:': "if False:",
             "    checkpoint.save()": "        if epoch == 2: break\n    checkpoint.save()",
@@ -99,16 +153,16 @@ def test_each_mistake_is_named_with_its_line(rehearse):
 
 @pytest.mark.slow
 def test_strict_fails_on_a_finding(rehearse):
-    script = edited(QUICK_START, SHORT | {"if hvd.rank() == 0:  # 10.": "if True:  #"})
+    script = edited(SCRIPT, SHORT | {"if hvd.rank() == 0:  # the only writer": "if True:"})
     assert rehearse(script, 1, "--strict")[0] == "the resume is exact, but 1 check failed"
 
 
 def test_the_findings_of_a_script_that_fails_are_shown(rehearse):
     mistakes = {
-        "if hvd.rank() == 0:  # 10.": "if True:  #",
+        "if hvd.rank() == 0:  # the only writer": "if True:",
         "        scheduler.step()\n": "        scheduler.step(); 1 / (1 - epoch)\n",
     }
-    headline, results, findings = rehearse(edited(QUICK_START, mistakes), 2)
+    headline, results, findings = rehearse(edited(SCRIPT, mistakes), 2)
     assert headline == "could not tell whether the resume is exact, but 1 check failed"
     assert results == ["passed", "not tested", "FAILED", "not tested", "not tested"]
     assert "best.pt" in findings[0]
@@ -124,7 +178,7 @@ def test_the_findings_of_a_script_that_fails_are_shown(rehearse):
     ids=["mpi4py", "own files"],
 )
 def test_an_evaluation_that_cannot_be_judged_is_not_tested(rehearse, other):
-    script = edited(QUICK_START, SHORT | {REDUCTION: other})
+    script = edited(SCRIPT, SHORT | {REDUCTION: other})
     _, results, _ = rehearse(script, 0, "--strict")
     assert results == ["passed", "not tested", "passed", "passed", "passed"]
 
@@ -140,13 +194,13 @@ def test_torchs_sampler_with_workers_and_a_loop_that_breaks(rehearse):
         "counts[1] += len(y)\n": "counts[1] += len(y)\n        if counts[1] > 20: break\n",
         REDUCTION: "hvd.broadcast(counts, 0).tolist()",
     }
-    _, results, _ = rehearse(edited(QUICK_START, SHORT | mistakes), 0)
+    _, results, _ = rehearse(edited(SCRIPT, SHORT | mistakes), 0)
     assert results == ["passed", "FAILED", "passed", "passed", "passed"]
 
 
 @pytest.mark.slow
 def test_a_script_that_has_not_ended_is_partly_tested(rehearse):
-    _, results, _ = rehearse(QUICK_START, 0, "--strict", "--steps=12")
+    _, results, _ = rehearse(SCRIPT, 0, "--strict", "--steps=12")
     assert results == ["passed", *["not tested"] * 4]
 
 

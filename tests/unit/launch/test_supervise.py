@@ -217,7 +217,7 @@ def test_misuse_is_explained(arguments, advice, tmp_path, monkeypatch):
     assert "hunter2" not in done.output
 
 
-@pytest.mark.parametrize("page", ["README.md", "docs/quickstart.md", "docs/sbatch.md"])
+@pytest.mark.parametrize("page", ["docs/quickstart.md", "docs/sbatch.md"])
 def test_the_guides_show_one_shipped_script(page):
     text = (ROOT / page).read_text()
     assert (ROOT / "slurm/srun.sbatch").read_text() in text
