@@ -77,7 +77,6 @@ nav:
       - reference/data-loader.md
       - reference/prediction.md
       - reference/keras-fit.md
-      - reference/keras-losses.md
       - reference/data-sources.md
       - reference/parallelism.md
       - reference/compression.md
