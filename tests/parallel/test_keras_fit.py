@@ -647,6 +647,7 @@ def test_the_optimizers_of_a_custom_step_are_wrapped():
         ("keras", "arrays"),
         ("keras", "augmented"),
         ("keras", "split pipeline"),
+        ("keras", "cached shuffle"),
         pytest.param("keras", "nested shuffles", marks=pytest.mark.slow),
         pytest.param("keras", "generator", marks=pytest.mark.slow),
         pytest.param("tf_keras", "split pipeline", marks=pytest.mark.slow),
@@ -677,6 +678,9 @@ def test_a_resume_is_exact(package, kind, folder, caplog, request):
                 "x": data.skip(4).batch(4 * hvd.size()),
                 "validation_data": data.take(4).batch(2),
             }
+        elif kind == "cached shuffle":  # as in `image_dataset_from_directory(...).cache()`
+            data = request.getfixturevalue("tf").data.Dataset.from_tensor_slices((x, y))
+            options = {"x": data.shuffle(len(x), seed=0).batch(4 * hvd.size()).cache().prefetch(2)}
         elif kind == "generator":
             draws = (np.random.choice(len(x), 4) for _ in itertools.count())
             options = {"x": ((x[rows], y[rows]) for rows in draws), "steps_per_epoch": 4}

@@ -24,6 +24,11 @@ def has_nested_shuffles(data: Dataset) -> bool:
     return any(len(_stages(x, "_ShuffleDataset")) > 1 for x in _stages(data, "_ShuffleDataset"))
 
 
+def has_cached_shuffle(data: Dataset) -> bool:
+    """Return whether a ``cache`` reads from a ``shuffle``, and thus keeps its first order."""
+    return any(_stages(x, "_ShuffleDataset") for x in _stages(data, "CacheDataset"))
+
+
 def _stages(data: Dataset, class_name: str) -> list[Dataset]:
     found = []
     pending = [data]

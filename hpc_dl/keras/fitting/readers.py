@@ -60,6 +60,7 @@ class PipelineReader(Reader):
     def __init__(self, data: Any):
         self._data = data
         self._skips_next = False
+        self._may_fill_cache = True
         self.spec = data.element_spec
 
     def count(self) -> int | None:
@@ -73,6 +74,7 @@ class PipelineReader(Reader):
         return (keras.tree.map_structure(_on_host, batch) for batch in self._data)
 
     def skip(self, epoch: int, limit: int | None) -> None:
+        self._may_fill_cache &= limit is None  # A partial pass discards its cache.
         if NAME == "tensorflow":  # There, Keras begins the pass even if it reads nothing.
             self._skips_next = True
         else:
@@ -82,12 +84,17 @@ class PipelineReader(Reader):
         yield from self.read(epoch)
 
     def _advance(self) -> None:
-        """Give each ``shuffle`` its next order."""
-        from hpc_dl.keras.fitting.pipelines import has_nested_shuffles
+        """Give each ``shuffle`` its next order, and let a ``cache`` after one keep the first."""
+        from hpc_dl.keras.fitting.pipelines import has_cached_shuffle, has_nested_shuffles
 
         batches = iter(self._data)
+        # A pipeline of unknown length may never end.
+        if self._may_fill_cache and self.count() is not None and has_cached_shuffle(self._data):
+            self._may_fill_cache = False
+            for _ in batches:
+                pass
         # A shuffle opens its input only when it fills its buffer, which may take long.
-        if has_nested_shuffles(self._data):
+        elif has_nested_shuffles(self._data):
             next(batches, None)
 
 
