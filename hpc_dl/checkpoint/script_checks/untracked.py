@@ -66,7 +66,8 @@ class UntrackedOptimizers:
                 f"the {type(optimizer).__name__} that trains {parameter!r} is not tracked, so a "
                 "resumed run would continue without its state. Add "
                 "checkpoint.track(optimizer=optimizer) before restore(), with one name for each "
-                "optimizer. If it is wrapped, pass the result of DistributedOptimizer"
+                "optimizer, including those of later stages. If it is wrapped, pass the result of "
+                "DistributedOptimizer"
             )
             messages.append(message)
             if optimizer not in self._suspects:

@@ -59,7 +59,8 @@ class TrackedObjects:
         for name, thing in things.items():
             if name == GENERATORS or name in self.by_name:
                 raise OptionError(
-                    f"track({name}=...): the name {name!r} is already in use; choose another one"
+                    f"track({name}=...): the name {name!r} is already in use; choose another one. "
+                    "Create and track the objects of later stages before restore() too"
                 )
             part_of(name, thing)
         self.by_name.update(things)

@@ -64,6 +64,25 @@ def test_an_optimizer_that_begins_later_fails_after_a_save(tmp_path):
     assert step == 5
 
 
+@pytest.mark.parametrize("is_tracked", [False, True])
+def test_the_optimizer_of_a_later_stage_does_not_wait_for_a_save(tmp_path, is_tracked):
+    # If the first save of that stage were a stop, the next start would use the first optimizer.
+    model = torch.nn.Linear(2, 1)
+    first, second = Adam([model.bias]), Adam(model.parameters())
+    with Checkpointer(tmp_path, every_steps=100).track(model=model, first=first) as checkpoint:
+        checkpoint.track(**{"second": second} if is_tracked else {}).restore()
+        for optimizer in (first, first, first, second):
+            update(model, optimizer)
+            checkpoint.step()
+        update(model, second)
+        if is_tracked:
+            checkpoint.step()
+        else:
+            with pytest.raises(CheckpointError, match="Adam that trains 'model/weight' is not"):
+                checkpoint.step()
+    assert second.state[model.weight]["step"] == 2
+
+
 @pytest.mark.parametrize("use", ["anew", "once", "no restore"])
 def test_an_optimizer_whose_state_is_not_needed_may_be_untracked(tmp_path, use):
     model = torch.nn.Linear(2, 1)
