@@ -25,8 +25,6 @@ import hpc_dl
 REFERENCE = Path(__file__).resolve().parents[1] / "docs" / "reference" / "api"
 KINDS = inspect.Parameter
 SPECIAL = ("__call__", "__enter__", "__getitem__", "__iter__", "__len__")
-#: Pairs of an argument and the one that has taken its position. Both mean the same.
-SYNONYMS = {"ranks": "ranks_or_comm"}
 
 
 def parameters(function):
@@ -82,11 +80,7 @@ def accepts(new, old):
             except TypeError:
                 return False
             for name, p in bound.items():
-                if (
-                    isinstance(p, KINDS)
-                    and p.kind != p.POSITIONAL_ONLY
-                    and name not in (p.name, SYNONYMS.get(p.name))
-                ):
+                if isinstance(p, KINDS) and p.kind != p.POSITIONAL_ONLY and name != p.name:
                     return False
     return True
 
