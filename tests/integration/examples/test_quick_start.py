@@ -53,7 +53,9 @@ def results(folder, *world_sizes):
     return validations, load_file(folder / "best.safetensors"), torch.load(folder / "scores.pt")
 
 
-@pytest.mark.promise("**the results of one process**", "ends with the same results, even on another")
+@pytest.mark.promise(
+    "**the results of one process**", "ends with the same results, even on another"
+)
 def test_three_ranks_that_are_killed_and_continued_by_two_equal_one_process(tmp_path):
     validations, *tensors = results(tmp_path / "alone", 1)
     found, *found_tensors = results(tmp_path / "job", 3, 2)
