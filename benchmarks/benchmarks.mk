@@ -19,6 +19,11 @@ bench-call-overhead: .venv/stamp-all mock-gpus  ## cost of a small hvd.allreduce
 bench-objects: .venv/stamp-all  ## time of a signed hvd.broadcast_object of 100 MB, against release 0.5.0
 	$(PYTHON) benchmarks/call_overhead.py object --against de5d9704
 
+bench-gpu: $(if $(GPU_PYTHON),,.venv/stamp-all)  ## steps, saves and codecs on real GPUs, against DDP, CUDA graphs and torch's saves
+	$(ON_GPUS) -m hpc_dl.cli launch --nproc-per-node gpu benchmarks/gpu.py steps --variants all
+	$(ON_GPUS) -m hpc_dl.cli launch --nproc-per-node gpu benchmarks/gpu.py saves
+	$(ON_GPUS) -m hpc_dl.cli launch -n 1 benchmarks/gpu.py codecs
+
 bench-host: mock-gpus  ## host time, kernel launches and memory on mock GPUs, against DDP
 	MOCK_GPU_COMPUTE=0 $(ON_MOCK_GPUS) benchmarks/host.py
 

@@ -80,8 +80,17 @@ def test_a_process_reports_its_counts_and_fails_after_a_race(tmp_path, on_accele
 
 
 @pytest.mark.slow
-def test_the_benchmark_runs(on_accelerator) -> None:
-    launch = ("-m", "hpc_dl.cli", "launch", "-n", 2, "--timeout", 270)
-    done = python(*launch, ROOT / "benchmarks" / "gpu.py", "--tiny", **on_accelerator)
+@pytest.mark.parametrize(
+    ("command", "expected"),
+    [
+        pytest.param(["steps", "mlp"], {"x DDP": 4, "buckets of": 2, "not run": 1}, id="steps"),
+        pytest.param(["saves"], {" lost ": 3, "hpc_dl restore": 1, "torch.load": 2}, id="saves"),
+    ],
+)
+def test_the_benchmark_runs_on_one_rank(tmp_path, on_accelerator, command, expected) -> None:
+    launch = ("-m", "hpc_dl.cli", "launch", "-n", 1, "--timeout", 270)
+    options = ("--tiny", "--directory", tmp_path)
+    done = python(*launch, ROOT / "benchmarks" / "gpu.py", *command, *options, **on_accelerator)
     assert done.returncode == 0, done.stderr
-    assert done.stdout.count("DDP") == 2
+    assert {text: done.stdout.count(text) for text in expected} == expected, done.stdout
+    assert not list(tmp_path.glob("gpu-benchmark-*"))

@@ -1,0 +1,1 @@
+"""The measurements of ``gpu.py``. ``steps``, ``saves`` and ``codecs`` are its commands."""
