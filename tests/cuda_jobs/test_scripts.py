@@ -149,9 +149,11 @@ def test_the_quick_start_on_two_slurm_nodes(tmp_path, monkeypatch):
 
 @SLOW
 def test_the_benchmark_of_make_test_gpu(hpc_dl):
-    output = hpc_dl("launch", "--nproc-per-node", "gpu", ROOT / "benchmarks/gpu.py", "--tiny")
-    for title in ("ResNet-50, ms/step", "GPT-2 size, ms/step", "encode and decode, GB/s"):
-        assert output.count(title) == 1
+    launch = ("launch", "--nproc-per-node", "gpu", ROOT / "benchmarks/gpu.py")
+    output = hpc_dl(*launch, "steps", "--tiny", "--variants=all", "resnet50-32", "gpt2-2x512")
+    assert len(re.findall(r"ms/step .* x DDP .* \d+ syncs", output)) == 2 * 7, output
+    assert len(re.findall(r"ddp\+graph +not run: ", output)) == 2, output
+    assert "One rank" not in output
 
 
 def test_the_loader_pins_its_batches_and_not_the_state_of_a_stream(launch):
