@@ -9,7 +9,7 @@ import tensorflow as tf
 
 from hpc_dl.comm.base import warn_once
 from hpc_dl.comm.cuda_builds import check_unseen_gpus, warn_of_clashing_libraries
-from hpc_dl.core.launcher_env import COMM
+from hpc_dl.core.launcher_env import COMM, SHARED_GPUS
 from hpc_dl.errors import LaunchError
 from hpc_dl.sync.parameters import unwrap_variable
 from hpc_dl.world import Group, current
@@ -37,7 +37,7 @@ def assign_gpus(comm: CommunicatorLike) -> None:
         group.comm.binding.gpu = own_gpu()  # type: ignore[attr-defined]
     # The communicator `torch` makes this check itself, and elastic ranks start at different times.
     is_automatic = comm in (None, "auto") and os.environ.get(COMM, "") in ("", "auto")
-    if is_automatic and group.comm.name in ("mpi", "horovod"):
+    if is_automatic and group.comm.name in ("mpi", "horovod") and SHARED_GPUS not in os.environ:
         own = _gpu_uuid(physical_index(own_gpu())) if has_gpu() else ""
         uuids = allgather_text(group.comm, own)
         group.cache[_SHARING] = [rank for rank, uuid in enumerate(uuids) if own and uuid == own]

@@ -61,11 +61,11 @@ def test_a_killed_job_resumes_with_the_weights_of_an_uninterrupted_one(launch, r
     assert digests == digests[:1] * 2 * ranks
 
 
-def test_ranks_that_share_a_gpu_are_refused(launch):
+def test_ranks_share_a_gpu_except_in_a_slurm_job(launch):
     script = "import torch, hpc_dl.torch as hvd; hvd.init(); hvd.allreduce(torch.ones(2).cuda())"
-    output = launch(
-        script, "--max-restarts=0", fails=True, MOCK_GPU_COUNT="1", MOCK_GPU_EXCLUSIVE="0"
-    )
+    one_gpu = {"MOCK_GPU_COUNT": "1", "MOCK_GPU_EXCLUSIVE": "0"}
+    assert "using Horovod on 2 ranks" in launch(script, **one_gpu)
+    output = launch(script, "--max-restarts=0", fails=True, SLURM_JOB_ID="7", **one_gpu)
     assert "ranks 0 and 1 use the same GPU" in output
 
 

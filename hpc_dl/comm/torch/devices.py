@@ -346,25 +346,26 @@ class DeviceTensors(ThroughHost):
             self._devices = self._make_collectives(backend, device)
 
     def _check_gpus(self, device: torch.device, backend: str) -> None:
-        """Raise an error if two ranks share a GPU, which NCCL does not support."""
-        own = f"{gpu_module(device).device_count()} {_identity(device)}"
+        """Raise an error if two ranks share a GPU, unless NCCL has been set up for that."""
+        own = f"{gpu_module(device).device_count()} {_as_nccl_sees(device)}"
         texts = self._allgather(np.frombuffer(own.encode(), np.uint8))
         visible, gpus = zip(*(text.tobytes().decode().split(" ", 1) for text in texts), strict=True)
         shared, users = Counter(gpus).most_common(1)[0]
         if users == 1:
             here = f" on {node_name()}"
             self._own_gpus = frozenset([device])
-            self._users = {gpu: rank for rank, gpu in enumerate(gpus) if gpu.endswith(here)}
+            identities = (gpu.partition("\n")[0] for gpu in gpus)
+            self._users = {gpu: rank for rank, gpu in enumerate(identities) if gpu.endswith(here)}
             return
         ranks = [rank for rank, gpu in enumerate(gpus) if gpu == shared]
         if late := late_mask():
             raise LaunchError(f"ranks {' and '.join(map(str, ranks))} use the same GPU: {late}")
         raise LaunchError(
-            f"ranks {' and '.join(map(str, ranks))} use the same GPU ({shared}; they see "
-            f"{visible[ranks[0]]} GPU(s)), but {backend} needs one for each rank. Start no more "
-            "ranks on a node than it has GPUs, call hvd.init() before creating tensors on the GPU, "
-            "and move the model and its inputs with .to(hvd.device()). To share a GPU on purpose, "
-            "use hvd.init('torch:backend=gloo'), which copies tensors through the host"
+            f"ranks {' and '.join(map(str, ranks))} use the same GPU ({shared.splitlines()[0]}; "
+            f"they see {visible[ranks[0]]} GPU(s)), but {backend} needs one for each rank. Start "
+            "no more ranks on a node than it has GPUs, call hvd.init() before creating tensors on "
+            "the GPU, and move the model and its inputs with .to(hvd.device()). To share a GPU "
+            "on purpose, use hvd.init('torch:backend=gloo'), which copies tensors through the host"
         )
 
     def _check_further_gpu(self, device: torch.device) -> None:
@@ -482,6 +483,13 @@ class DeviceTensors(ThroughHost):
             total = combine(tensors, op, scale)
         reduced: Array = total
         return reduced
+
+
+def _as_nccl_sees(device: torch.device) -> str:
+    """Return a GPU's identity, and on a second line what lets NCCL tell its ranks apart."""
+    if os.environ.get("NCCL_MULTI_RANK_GPU_ENABLE") == "1":
+        return f"{_identity(device)}\n{os.getpid()}"
+    return f"{_identity(device)}\n{os.environ.get('NCCL_HOSTID', '')}"
 
 
 def _identity(device: torch.device) -> str:

@@ -20,7 +20,9 @@ from hpc_dl.comm.protocol import Array, FaultTolerant
 from hpc_dl.core.arrays.convert import is_keras_variable
 from hpc_dl.core.framework_variables import VISIBLE_DEVICES
 from hpc_dl.core.framework_versions import SUPPORTED, require_version
+from hpc_dl.core.launcher_env import SHARED_GPUS
 from hpc_dl.core.stopping import shutdown
+from hpc_dl.core.text import plural
 from hpc_dl.errors import LaunchError, UnsupportedError
 from hpc_dl.health import probe
 from hpc_dl.keras.jax import patches
@@ -82,7 +84,8 @@ def init(
         _connect()
         platform = jax.default_backend().upper()  # All ranks take part in starting the backend.
         if world.rank == 0:
-            log.info("JAX reduces the gradients itself, on %d %ss", world.size, platform)
+            devices = plural(int(os.environ.get(SHARED_GPUS, world.size)), platform)
+            log.info("JAX reduces the gradients itself, on %s", devices)
     if jax.process_count() != world.size:
         raise LaunchError(
             f"JAX has connected {jax.process_count()} processes, but this job has {world.size} "

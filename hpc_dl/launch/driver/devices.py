@@ -3,9 +3,9 @@
 import os
 import sys
 
-from hpc_dl.core.framework_variables import VISIBLE_DEVICES
 from hpc_dl.core.programs import program_output
 from hpc_dl.health.devices import find_gpus
+from hpc_dl.health.shared_gpus import count_visible
 
 #: Seconds for ``import torch`` from a slow file system.
 _TIMEOUT = 600.0
@@ -21,6 +21,4 @@ def count_gpus() -> int:
     *_, answer = ["", *program_output([sys.executable, "-P", "-c", _QUERY], _TIMEOUT).split()]
     if answer.isdecimal() and int(answer):
         return int(answer)
-    visible = [os.environ[name].split(",") for name in VISIBLE_DEVICES if name in os.environ]
-    counts = [sum(entry not in ("", "-1") for entry in entries) for entries in visible]
-    return min([len(gpus or ()), *counts])
+    return count_visible(len(gpus or ()), os.environ)
