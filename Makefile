@@ -11,6 +11,7 @@
 #   NAME         the benchmark that `make bench` runs, the parser of `make fuzz`, or the part of
 #                `make docs-outputs`: doctor, rehearse, compare or job
 #   GPU_PYTHON   the Python of test-gpu and gpu-horovod, where .venv has no GPU build of torch
+#   STAGES       the stages of test-gpu to run, for example 'scripts steps', and its options
 #
 # All paths are relative and programs run as `python -m`, so that the path of this directory may
 # contain spaces, which break the scripts in .venv/bin.
@@ -23,6 +24,7 @@ GPU_PYTHON ?=
 # Not `?=`: some shells export NAME, with the host's name.
 NAME :=
 AREA :=
+STAGES :=
 
 PYTHON := .venv/bin/python
 PIP := $(PYTHON) -m pip --disable-pip-version-check install -q --no-compile \
@@ -53,7 +55,7 @@ help:
 	@echo 'make test            the core suite, on two real ranks; no root, compiler or Slurm'
 	@echo 'make test-system     the rest of CI: lint, Horovod, Slurm, mock GPUs and whole jobs'
 	@echo 'make test-all        every test, or those of AREA=...; continues an interrupted run'
-	@echo 'make test-gpu        the device tests on real GPUs, and step times beside DDP'
+	@echo 'make test-gpu        on real GPUs: the README, times beside DDP, and the device tests'
 	@echo 'make lint            ruff and mypy'
 	@echo 'make docs            run the doctests, and build the manual in build/site'
 	@echo 'make docs-outputs    regenerate the outputs that the manual shows; needs root and Slurm'
@@ -80,8 +82,8 @@ CHECK_FOR_TENSORFLOW = case "$$($(PYTHON) -V)" in 'Python 3.'1[5-9]*) \
          '$(GET_PYTHON) Then run `make distclean`, and try again.' >&2; exit 1;; esac
 
 .venv/stamp-python:
-	@"$(PYTHON3)" -c 'import sys; sys.exit(sys.version_info < (3, 13))' || { \
-	    echo 'Python 3.13 or newer is needed. $(GET_PYTHON)' >&2; exit 1; }
+	@"$(PYTHON3)" -c 'import sys; sys.exit(sys.version_info < (3, 12))' || { \
+	    echo 'Python 3.12 or newer is needed. $(GET_PYTHON)' >&2; exit 1; }
 	@"$(PYTHON3)" -m venv .venv || { \
 	    echo 'This Python cannot create virtual environments: apt: python3-venv, dnf: python3-pip;' \
 	         'or name another with PYTHON3=' >&2; exit 1; }
@@ -230,11 +232,7 @@ test-all:
 
 # With GPU_PYTHON nothing is installed: a GPU node may have no access to a package index.
 test-gpu: $(if $(GPU_PYTHON),,.venv/stamp-all)
-ifeq ($(GPU_PYTHON),)
-	-$(MAKE) gpu-horovod
-endif
-	$(ON_GPUS) -m pytest --device=gpu $(PYTEST_ARGS)
-	$(ON_GPUS) -m hpc_dl.cli launch --nproc-per-node gpu benchmarks/gpu.py
+	$(ON_GPUS) tools/check_gpus.py $(STAGES) -- $(PYTEST_ARGS)
 
 lint: .venv/stamp-all
 	$(PYTHON) -m ruff check .

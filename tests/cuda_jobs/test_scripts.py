@@ -16,6 +16,8 @@ pytestmark = [pytest.mark.system, pytest.mark.needs("mock_gpus")]
 
 SLOW = pytest.mark.slow
 ROOT = Path(__file__).parents[2]
+REPORT = [ROOT / "tools/check_gpus.sbatch", "--tiny", "network", "all-steps", "tests", "--"]
+REPORT += ["tests/device/test_torch_optimizer.py", "-k", "frozen_parameters"]
 
 
 def scripts(page):
@@ -72,28 +74,22 @@ def test_the_gpu_report_goes_on_after_a_failed_check(tmp_path, monkeypatch):
         def report(folder, **variables):
             output = tmp_path / "report.txt"
             command = ["sbatch", "--wait", f"--output={output}", "--cpus-per-task=1"]
-            command += [ROOT / "tools/check_gpus.sbatch", "tests/device/test_torch_optimizer.py"]
+            command += REPORT
             path = f"{Path(sys.executable).parent}:{cluster.environment['PATH']}"
-            done = cluster.run(
-                [*command, "-k", "frozen_parameters"],
-                folder=folder,
-                PATH=path,
-                TINY="1",
-                **variables,
-            )
+            done = cluster.run(command, folder=folder, PATH=path, **variables)
             print(output.read_text())
             return done.returncode, output.read_text()
 
         code, text = report(ROOT)
-        assert (code, text.count("\npassed: ")) == (0, 5)
+        assert (code, text.count("\npassed: ")) == (0, 3)
         assert re.search(r"NCCL in device memory.* between two nodes", text)
-        assert len(re.findall(r"ms/step: .*DDP .*hpc_dl ", text)) == 2
+        assert re.search(r"steps on 4 x .*hpc_dl .* ms/step", text, re.DOTALL)
         assert re.search(r"\d+ passed", text)
         assert "Warning" not in text
 
         code, text = report(ROOT, SLURM_MPI_TYPE="missing")
         assert code == 1
-        assert "FAILED: nodes and network (exit code 1)" in text
+        assert re.search(r"FAILED: nodes and network .*exit code 1", text)
         assert "passed: device tests" in text
 
         code, text = report(tmp_path)
@@ -111,21 +107,19 @@ def test_the_gpu_report_needs_no_mpirun(tmp_path, monkeypatch):
     )
     output = tmp_path / "report.txt"
     command = ["sbatch", "--wait", f"--output={output}", "--cpus-per-task=1"]
-    command += [ROOT / "tools/check_gpus.sbatch", "tests/device/test_torch_optimizer.py"]
+    command += REPORT
     with slurm(monkeypatch) as cluster:
         folders = cluster.environment["PATH"].split(os.pathsep)
         path = [folder for folder in folders if not Path(folder, "mpirun").exists()]
         done = cluster.run(
-            [*command, "-k", "frozen_parameters"],
+            command,
             folder=ROOT,
             PATH=os.pathsep.join([str(tmp_path / "env/bin"), *path]),
             LD_LIBRARY_PATH=f"{os.environ['LD_LIBRARY_PATH']}:{sys.prefix}/lib",  # for mpi4py
-            TINY="1",
         )
     text = output.read_text()
     print(text)
-    assert (done.returncode, text.count("\npassed: ")) == (0, 5)
-    assert re.search(r"mpirun\W+not found", text)
+    assert (done.returncode, text.count("\npassed: ")) == (0, 3)
     assert re.search(r"\d+ passed", text)
 
 

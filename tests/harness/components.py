@@ -156,9 +156,13 @@ def _slurm() -> str:
 
 
 def _gpu(framework: str, question: str, advice: str) -> str:
+    if importlib.util.find_spec(framework) is None:
+        return f"{framework} is not installed in {sys.prefix}; install {advice}"
     # In another process, so that this one holds no GPU.
     command = [sys.executable, "-c", f"import {framework}; assert {framework}.{question}"]
-    if subprocess.run(command, capture_output=True, timeout=600, check=False).returncode:
+    variables = os.environ | {"XLA_PYTHON_CLIENT_PREALLOCATE": "false"}
+    done = subprocess.run(command, env=variables, capture_output=True, timeout=600, check=False)
+    if done.returncode:
         return f"{framework} in {sys.prefix} sees no GPU; run this on a GPU node, with {advice}"
     return ""
 
@@ -193,6 +197,7 @@ _CHECKS: dict[str, Callable[[], str]] = {
     "tensorflow_gpu": lambda: _gpu(
         "tensorflow", "config.list_physical_devices('GPU')", "the extra tensorflow-cuda"
     ),
+    "jax_gpu": lambda: _gpu("jax", "default_backend() == 'gpu'", "the extra jax-cuda"),
     "micromamba": lambda: _programs("install it from conda-forge", "micromamba"),
     "apptainer": lambda: _programs("install it from conda-forge", "apptainer"),
     "uv": lambda: _programs("install it from conda-forge", "uv"),

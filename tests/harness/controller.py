@@ -24,11 +24,12 @@ class Controller:
         self._config, self._selection = config, selection
         option = config.option
         filters = (option.keyword, option.markexpr, option.deselect, getattr(option, "lf", False))
+        needs = (option.needing, option.not_needing)
         path = None
         if option.resume and not option.collectonly:
-            path = record_path(config, selection, config.args, option.area, filters)
+            path = record_path(config, selection, config.args, option.area, needs, filters)
         self._record = Record(config.rootpath, sessions, path)
-        self._sees_every_case = selection == Selection("all") and not any(filters)
+        self._sees_every_case = selection == Selection("all") and not any(filters + needs)
         self._last_failed = config.cache.get("cache/lastfailed", {}) if filters[-1] else {}
         sessions = [each for each in sessions if self._only(each)] or sessions
         self._waiting = [each for each in sessions if not self._record.is_finished(each)]
@@ -86,8 +87,9 @@ class Controller:
     def _start_sessions(self) -> None:
         option = self._config.option
         # One more than there are cores, because tests also wait for disks and clocks.
-        slots = option.jobs or min(len(os.sched_getaffinity(0)) + 1, 8)
-        if option.capture == "no" or self._selection.device == "gpu":
+        most = 16 if self._selection.device == "gpu" else 8
+        slots = option.jobs or min(len(os.sched_getaffinity(0)) + 1, most)
+        if option.capture == "no":
             slots = 1
 
         for session in list(self._waiting):

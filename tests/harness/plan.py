@@ -15,6 +15,8 @@ from harness.declarations import SUITES, Configuration, Declared
 CHOICES = {**{name: (name,) for name in SUITES}, "ci": ("core", "system"), "all": SUITES}
 #: Each session imports the frameworks again, but a long one leaves the other cores idle at the end.
 FILES_PER_SESSION = 14
+#: A machine with a GPU has many cores, and a failure there costs a restart of CUDA and NCCL.
+FILES_PER_GPU_SESSION = 4
 #: Seconds that are assumed for a file which is not in the table of durations.
 UNMEASURED_SECONDS = 10.0
 
@@ -100,6 +102,11 @@ def _files(config: pytest.Config) -> Iterator[tuple[Path, str]]:
                 yield file, ""
 
 
+def _is_wanted(needs: set[str], config: pytest.Config) -> bool:
+    """Return whether ``--needing`` and ``--not-needing`` select a file with these components."""
+    return needs.issuperset(config.option.needing) and needs.isdisjoint(config.option.not_needing)
+
+
 def plan(config: pytest.Config, selection: Selection, area: str) -> list[Session]:
     """Return the sessions of a run, in the order in which they should start."""
     groups: dict[tuple[Configuration, str, bool, str, str], list[str]] = defaultdict(list)
@@ -116,6 +123,8 @@ def plan(config: pytest.Config, selection: Selection, area: str) -> list[Session
             continue
         for each in sorted(wanted):
             needs = [*marks.needs, *each.needs]
+            if not _is_wanted(set(needs), config):
+                continue
             environment = next((need for need in needs if need in components.ENVIRONMENTS), "")
             # The conftest.py of a directory changes its process, but ranks are costly to start.
             directory = "" if each.ranks else "/".join(name.parent.parts[:2])
@@ -126,6 +135,8 @@ def plan(config: pytest.Config, selection: Selection, area: str) -> list[Session
     for (each, environment, uses_slurm, problem, _), args in groups.items():
         # The files on Slurm share one cluster.
         size = len(args) if each.ranks or uses_slurm else FILES_PER_SESSION
+        if each.device == "gpu":
+            size = FILES_PER_GPU_SESSION if each.ranks else 1
         sessions += [
             Session(each, environment, uses_slurm, problem, args[start : start + size])
             for start in range(0, len(args), size)

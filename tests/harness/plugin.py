@@ -40,12 +40,20 @@ def sizes(text: str) -> tuple[int, ...]:
     return tuple(map(positive, text.split(",")))
 
 
+def names(text: str) -> list[str]:
+    """Parse a list of components."""
+    components.check_names(text.split(","))
+    return text.split(",")
+
+
 def pytest_addoption(parser: pytest.Parser) -> None:
     add = parser.getgroup("hpc_dl", "suites and ranks (see CONTRIBUTING.md)").addoption
     add("--suite", choices=CHOICES, help="Default: core; ci for a directory; every test of a file.")
     add("--area", default="", help="Run only files with this word in their path or requirements.")
+    add("--needing", type=names, default=[], help="Run only files that need these components.")
+    add("--not-needing", type=names, default=[], help="Leave out files that need any of these.")
     add("--resume", action="store_true", help="Continue the last run of this command.")
-    add("--jobs", type=positive, help="Processes at a time. Default: the cores plus 1, at most 8.")
+    add("--jobs", type=positive, help="Processes at a time. Default: about one for each core.")
     add("--ranks", type=sizes, default=(), help="Use these world sizes, such as 2 or 4,8.")
     add("--comm", default="", help="Use this communicator on the ranks.")
     add("--backend", choices=BACKENDS, default="", help="Run only on this backend of Keras.")

@@ -171,6 +171,13 @@ def test_a_missing_component_fails_only_in_ci(project, text):
         assert "install g++" in project.output
 
 
+def test_files_are_selected_by_the_components_that_they_need(project):
+    project.write("pytestmark = pytest.mark.needs('torch')\ndef test_a(): note('a')")
+    project.write("def test_b(): note('b')", "test_other.py")
+    assert project.run("--needing=torch") == ["a"]
+    assert project.run("--not-needing=keras,torch") == ["b"]
+
+
 def test_a_test_that_is_skipped_everywhere_fails_the_whole_suite(project):
     project.write("""
         pytestmark = pytest.mark.ranks(1, 2)

@@ -152,10 +152,10 @@ def test_the_gpu_tests_install_nothing_into_another_environment(folder: Path) ->
     (folder / "python.sh").chmod(0o755)
     done = make(folder, "test-gpu", f"GPU_PYTHON={folder / 'python.sh'}")
     assert done.returncode == 0, done.stderr
-    assert log(folder) == ["python", "python"]
+    assert log(folder) == ["python"]
 
 
-@pytest.mark.parametrize("target", ["test-system", "test-all", "test-gpu"])
+@pytest.mark.parametrize("target", ["test-system", "test-all"])
 def test_horovod_is_built_with_nccl_except_for_ci(folder: Path, target: str) -> None:
     planned = make(folder, "--dry-run", target).stdout
     assert "-m pytest" in planned
