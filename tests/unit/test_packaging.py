@@ -129,8 +129,8 @@ def test_cuda_libraries_come_only_with_wheels_that_use_them(machine: str, has_cu
 
 def test_the_tests_versions_are_of_packages_that_are_installed() -> None:
     constraints = (ROOT / "tests" / "constraints.txt").read_text().splitlines()
-    pinned = dict(line.split("==") for line in constraints if not line.startswith("#"))
-    assert {"torch", "tensorflow-cpu", "tensorflow", "numpy", "mypy"} <= set(pinned)
+    pinned = {Requirement(line).name for line in constraints if not line.startswith("#")}
+    assert {"torch", "tensorflow-cpu", "tensorflow", "numpy", "mypy"} <= pinned
     missing = set()
     for name in pinned:
         try:
