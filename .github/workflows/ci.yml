@@ -18,10 +18,15 @@ jobs:
       matrix:
         runner: [ubuntu-24.04]
         target: [test, lint]
+        python: [""] # the version in .python-version
         include:
           # Only ARM hardware tests the ordering of shared memory; an emulator has that of its host.
           - runner: ubuntu-24.04-arm
             target: test
+          # The oldest supported Python, which most centers' modules and vendors' containers have.
+          - runner: ubuntu-24.04
+            target: test
+            python: "3.12"
     env:
       # The runner has no GPU, so it needs none of the CUDA libraries that come with PyPI's torch.
       PIP_ARGS: --no-cache-dir --extra-index-url https://download.pytorch.org/whl/cpu
@@ -32,5 +37,6 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
+          python-version: ${{ matrix.python }}
           python-version-file: .python-version
-      - run: make ${{ matrix.target }}
+      - run: make ${{ matrix.target }} PYTHON3=python
