@@ -27,8 +27,9 @@ class Stack:
 
 
 STACKS = {
+    # The Python of Ubuntu 24.04, and so of most vendors' containers. It lacks later fixes of 3.12.
     "oldest": Stack(
-        conda="python=3.12 mpich=4.3.2 mpi4py=4.0",
+        conda="python=3.12.3 mpich=4.3.2 mpi4py=4.0",
         pip="torch==2.6.0 tensorflow==2.20.0 tf_keras==2.20.1 keras==3.10.0 numpy==2.1.3",
     ),
     # The newest Python for which both frameworks have wheels. setup.cfg explains NumPy's cap.
