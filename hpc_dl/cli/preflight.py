@@ -28,8 +28,9 @@ from hpc_dl.comm.factory import make, start_mpi
 from hpc_dl.comm.protocol import Array, Communicator, Op
 from hpc_dl.comm.serial import SerialCommunicator
 from hpc_dl.core.averages import median
-from hpc_dl.core.framework_variables import LAUNCH_PORT, find_nodes, framework_variables
+from hpc_dl.core.framework_variables import LAUNCH_PORT, find_nodes
 from hpc_dl.core.launcher_env import RankPlacement, find_place, start_timeout
+from hpc_dl.core.step_meeting import variables_after_meeting
 from hpc_dl.core.text import list_ranks, plural
 from hpc_dl.errors import LaunchError, MissingComponentError, OptionError
 from hpc_dl.health import devices
@@ -285,7 +286,7 @@ def _inspect(
 
 def _connect(backend: Backend, place: RankPlacement) -> Communicator:
     if backend.spec.startswith("torch"):  # Meet at the address at which the training will.
-        os.environ.update(framework_variables(place, os.environ))
+        os.environ.update(variables_after_meeting(place, os.environ))
     try:
         return make(*backend)[0]
     except (ImportError, OSError) as error:

@@ -47,6 +47,7 @@ class AuthenticatedListener:
         serve: Called with each connection, which is closed when the call returns.
         timeout: Seconds allowed for a handshake, by default ``HANDSHAKE_TIMEOUT``.
         node: See `authenticate`.
+        port: Port to listen on, by default a free one.
     """
 
     def __init__(
@@ -56,12 +57,13 @@ class AuthenticatedListener:
         serve: Callable[[socket.socket], object],
         timeout: float | None = None,
         node: str = "",
+        port: int = 0,
     ):
         self._secret = secret.encode()
         self._node = node
         self._serve = serve
         self._timeout = timeout
-        self._socket = close_after_fork(socket.create_server((host, 0), backlog=_BACKLOG))
+        self._socket = close_after_fork(socket.create_server((host, port), backlog=_BACKLOG))
         self.port: int = self._socket.getsockname()[1]
         self.is_open = True
         self._handshakes = threading.BoundedSemaphore(MAX_HANDSHAKES)

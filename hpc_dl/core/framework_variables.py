@@ -2,6 +2,10 @@
 
 These frameworks, and Accelerate, Transformers and Lightning on top of torch, read the variables
 that their own launchers would set.
+
+The order of a Slurm step's node list says nothing about its ranks: Slurm 26.05 numbers the tasks in
+the order of its topology, but lists the nodes by name. Rank 0's node is therefore taken from the
+launcher's task map, or else from rank 0 itself, through `hpc_dl.core.step_meeting`.
 """
 
 import binascii
@@ -14,7 +18,7 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from hpc_dl.core.launcher_env import AS_HOROVOD, EXPECTED_SIZE, FLUX, RankPlacement
-from hpc_dl.core.task_map import TaskMap, allocated_slots, find_task_map
+from hpc_dl.core.task_map import TaskMap, allocated_slots, find_task_map, pmix_node_of_rank_0
 from hpc_dl.errors import OptionError
 
 #: A list that expands to more hosts than this is a typo, and could exhaust the memory.
@@ -24,7 +28,7 @@ _LONGEST_HOST_NAME = 255
 #: Set by launchers: the hosts, as ``host:ranks,host:ranks``, and a free port on the first one.
 LAUNCH_HOSTS = "HPC_DL_LAUNCH_HOSTS"
 LAUNCH_PORT = "HPC_DL_LAUNCH_PORT"
-#: Set by job scripts: rank 0's address on the network that the site profile names.
+#: Set by job scripts: the batch node's address on the network that the site profile names.
 LAUNCH_ADDRESS = "HPC_DL_LAUNCH_ADDRESS"
 #: Set by job scripts: the addresses of all nodes on that network, as ``node=address`` words.
 NODE_ADDRESSES = "HPC_DL_NODE_ADDRESSES"
@@ -76,22 +80,47 @@ class RankPosition(NamedTuple):
     local_size: int
 
 
-def framework_variables(place: RankPlacement, environ: Mapping[str, str]) -> dict[str, str]:
+class StepMeeting(NamedTuple):
+    """A rank's part in the meeting at which a Slurm step learns the node of rank 0."""
+
+    nodes: tuple[str, ...]
+    """The step's nodes. The ranks meet on the first."""
+    address: str
+    port: int
+    start: str
+    """Tells this step from all others."""
+    size: int
+    rank: int
+    local_rank: int
+    own_node: str
+
+
+def framework_variables(
+    place: RankPlacement, environ: Mapping[str, str], rank_0_node: str = ""
+) -> dict[str, str]:
     """Return the environment variables that frameworks need in one rank.
 
     Args:
         place: The rank's placement, according to its launcher.
         environ: The rank's environment. Any `NETWORK_VARIABLES` in it are kept.
+        rank_0_node: The outcome of the meeting, if `find_meeting` calls for one. Without it, the
+            variables then lack rank 0's address.
     """
     by_hand = not place.launcher and EXPECTED_SIZE not in environ
     # Parameter servers are not ranks.
     if by_hand or place.size is None or place.rank >= place.size:
         return {}
     nodes = find_nodes(place, environ)
+    rank_0_node = rank_0_node or _reported_node_of_rank_0(place, nodes, environ)
+    # Frameworks expect rank 0 on node 0, and TensorFlow's chief is its first worker.
+    nodes.sort(key=lambda node: node.name != rank_0_node)
     position = find_position(place, nodes, environ)
-    port = int(environ.get(LAUNCH_PORT) or derive_port(_describe_start(environ)))
-    addresses = dict(re.findall(r"(\S+)=(\S+)", environ.get(NODE_ADDRESSES, "")))
-    first_host = _first_host(place, nodes, environ)
+    port = _first_port(environ)
+    addresses = _node_addresses(environ)
+    address = addresses.get(rank_0_node, rank_0_node)
+    is_step = _is_multinode_step(place, nodes, environ)
+    if not is_step:  # srun may start rank 0 on any node, and not only on the batch node.
+        address = environ.get(LAUNCH_ADDRESS) or address
     found = {
         "RANK": str(place.rank),
         "WORLD_SIZE": str(place.size),
@@ -101,7 +130,7 @@ def framework_variables(place: RankPlacement, environ: Mapping[str, str]) -> dic
         "NODE_RANK": str(position.node),
         # Lightning then reads these variables, and not those of Slurm or MPI.
         "TORCHELASTIC_RUN_ID": environ.get("TORCHELASTIC_RUN_ID") or "hpc_dl",
-        **_network_variables(addresses.get(first_host, first_host), port, environ),
+        **_network_variables(address, port, environ),
         **_jax_variables(place, position, environ),
     }
     if environ.get(AS_HOROVOD) == "1" and "OMPI_COMM_WORLD_SIZE" not in environ:
@@ -111,9 +140,9 @@ def framework_variables(place: RankPlacement, environ: Mapping[str, str]) -> dic
     workers = [f"{addresses.get(name, name)}:{port + 2 + i}" for name, i in order]
     # The rank's own index is not counted, so that either all ranks get the variable or none.
     if place.size > 1 and workers and len(json.dumps(workers)) < _LONGEST:
-        # mpiexec may deal ranks to the nodes in turn. A worker's address must still be its own.
+        # The ranks need not follow the list. A worker's address must still be its own.
         own = nodes[position.node].name, position.local_rank
-        if _is_by_mpirun(environ) and order.count(own) == 1:
+        if (is_step or _is_by_mpirun(environ)) and order.count(own) == 1:
             index = order.index(own)
         else:
             index = place.rank
@@ -130,9 +159,39 @@ def is_too_large_for_tf_config(place: RankPlacement, environ: Mapping[str, str])
     return len(_order_ranks(place, find_nodes(place, environ), environ)) > 1
 
 
-def _network_variables(first_host: str, port: int, environ: Mapping[str, str]) -> dict[str, str]:
+def find_meeting(place: RankPlacement, environ: Mapping[str, str]) -> StepMeeting | None:
+    """Return this rank's part in a meeting, or None on all ranks if the job needs no meeting."""
+    nodes = find_nodes(place, environ)
+    if not _is_multinode_step(place, nodes, environ):
+        return None
+    if place.size is None or place.rank >= place.size:
+        return None
+    if _reported_node_of_rank_0(place, nodes, environ):
+        return None
+    names = tuple(node.name for node in nodes)
+    return StepMeeting(
+        nodes=names,
+        address=_node_addresses(environ).get(names[0], names[0]),
+        port=_first_port(environ) + 1,  # JAX listens there only after the meeting.
+        start=_describe_start(environ),
+        size=place.size,
+        rank=place.rank,
+        local_rank=int(environ.get("SLURM_LOCALID", 0)),
+        own_node=environ.get("SLURMD_NODENAME", place.node),
+    )
+
+
+def _first_port(environ: Mapping[str, str]) -> int:
+    return int(environ.get(LAUNCH_PORT) or derive_port(_describe_start(environ)))
+
+
+def _node_addresses(environ: Mapping[str, str]) -> dict[str, str]:
+    return dict(re.findall(r"(\S+)=(\S+)", environ.get(NODE_ADDRESSES, "")))
+
+
+def _network_variables(address: str, port: int, environ: Mapping[str, str]) -> dict[str, str]:
     """Return rank 0's address, two ports and the network interface, unless they are already set."""
-    address = environ.get("MASTER_ADDR") or environ.get(LAUNCH_ADDRESS) or first_host
+    address = environ.get("MASTER_ADDR") or address
     found = {"MASTER_PORT": str(port)}
     if address:
         found |= {"MASTER_ADDR": address, "JAX_COORDINATOR_ADDRESS": f"{address}:{port + 1}"}
@@ -169,7 +228,7 @@ def _jax_variables(
 
 
 def find_nodes(place: RankPlacement, environ: Mapping[str, str]) -> list[Node]:
-    """Return the nodes in rank order, or an empty list if they are unknown.
+    """Return the nodes as the launcher lists them, or an empty list if they are unknown.
 
     A single-node job uses the loopback address.
     """
@@ -212,11 +271,33 @@ def _allocated_hosts(place: RankPlacement, environ: Mapping[str, str]) -> dict[s
     return slots
 
 
-def _first_host(place: RankPlacement, nodes: Sequence[Node], environ: Mapping[str, str]) -> str:
-    """Return the host of rank 0, or an empty string if it is unknown."""
-    if nodes:
-        return nodes[0].name
-    return _mpirun_host(environ) or next(iter(_allocated_hosts(place, environ)), "")
+def _is_multinode_step(
+    place: RankPlacement, nodes: Sequence[Node], environ: Mapping[str, str]
+) -> bool:
+    """Return whether srun has placed the ranks on several nodes, in an order of its own."""
+    if len(nodes) < 2 or "SLURM_STEP_NODELIST" not in environ or _is_by_mpirun(environ):
+        return False
+    return LAUNCH_HOSTS not in environ and not _task_map(place, environ)
+
+
+def _reported_node_of_rank_0(
+    place: RankPlacement, nodes: Sequence[Node], environ: Mapping[str, str]
+) -> str:
+    """Return rank 0's node according to the environment, or an empty string if it does not say."""
+    if not nodes:
+        return _mpirun_host(environ) or next(iter(_allocated_hosts(place, environ)), "")
+    if len(nodes) > 1 and (tasks := _task_map(place, environ)):
+        return tasks.names[tasks.nodes[0]]
+    names = [node.name for node in nodes]
+    if _is_multinode_step(place, nodes, environ):
+        number = pmix_node_of_rank_0(environ)
+        if number is not None and number < len(nodes):
+            return names[number]
+        return environ.get("MASTER_ADDR", "")
+    # Here the list is the launcher's input, and it fills these hosts in order. In an allocation,
+    # Open MPI begins with its own host.
+    own = None if LAUNCH_HOSTS in environ else _index_of(_mpirun_host(environ), names)
+    return names[own or 0]
 
 
 def _index_of(host: str, names: Sequence[str]) -> int | None:
@@ -228,7 +309,7 @@ def _index_of(host: str, names: Sequence[str]) -> int | None:
 def _order_ranks(
     place: RankPlacement, nodes: Sequence[Node], environ: Mapping[str, str]
 ) -> list[tuple[str, int]]:
-    """Return each rank's node and local rank; empty if Slurm's task distribution is unknown."""
+    """Return each rank's node and local rank: in rank order given a task map, else by node."""
     if len(nodes) > 1 and (tasks := _task_map(place, environ)):
         seen: Counter[str] = Counter()
         order = []
@@ -236,11 +317,7 @@ def _order_ranks(
             order.append((name, seen[name]))
             seen[name] += 1
         return order
-    in_blocks = [(name, i) for name, ranks in nodes for i in range(ranks)]
-    kind = "block" if _is_by_mpirun(environ) else environ.get("SLURM_DISTRIBUTION", "block")
-    if kind.startswith("cyclic"):  # also Slurm's default where each node has one rank
-        return sorted(in_blocks, key=lambda rank: rank[1])
-    return in_blocks if kind.startswith(("block", "*")) else []
+    return [(name, i) for name, ranks in nodes for i in range(ranks)]
 
 
 def _task_map(place: RankPlacement, environ: Mapping[str, str]) -> TaskMap | None:
@@ -249,12 +326,12 @@ def _task_map(place: RankPlacement, environ: Mapping[str, str]) -> TaskMap | Non
 
 
 def find_position(
-    place: RankPlacement, nodes: Sequence[Node], environ: Mapping[str, str] | None = None
+    place: RankPlacement, nodes: Sequence[Node], environ: Mapping[str, str]
 ) -> RankPosition:
     """Return a rank's position. Without ``nodes``, all nodes are assumed to be equally large."""
     if not nodes:
         local_size = place.local_size or 1
-        own = _index_of(place.node, list(_allocated_hosts(place, environ or {})))
+        own = _index_of(place.node, list(_allocated_hosts(place, environ)))
         number = place.rank // local_size if own is None else own
         return RankPosition(number, place.local_rank or 0, local_size)
     number = 0
@@ -263,9 +340,12 @@ def find_position(
         first += nodes[number].ranks
         number += 1
     # The ranks need not be in blocks.
-    if len(nodes) > 1 and (tasks := _task_map(place, environ or {})):
-        number = tasks.nodes[place.rank]
-    elif (own := _index_of(place.node, [node.name for node in nodes])) is not None:
+    name = place.node
+    if len(nodes) > 1 and (tasks := _task_map(place, environ)):
+        name = tasks.names[tasks.nodes[place.rank]]
+    elif _is_multinode_step(place, nodes, environ):
+        name = environ.get("SLURMD_NODENAME", name)
+    if (own := _index_of(name, [node.name for node in nodes])) is not None:
         number = own
     local_rank = place.rank - first if place.local_rank is None else place.local_rank
     return RankPosition(number, local_rank, nodes[number].ranks)

@@ -4,15 +4,18 @@ import errno
 import fcntl
 import socket
 import struct
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import suppress
 
 #: The Linux ioctl that returns a network interface's address.
 _SIOCGIFADDR = 0x8915
 
 
-def check_address(address: str, port: str) -> str:
-    """Return why ``torch.distributed`` cannot listen on an address; empty if it can."""
+def check_address(address: str, port: str, ours: Collection[str] = ()) -> str:
+    """Return why ``torch.distributed`` cannot listen on an address; empty if it can.
+
+    ``ours`` names the variables that hpc_dl has set, and that the user therefore cannot unset.
+    """
     where = f"MASTER_ADDR={address} MASTER_PORT={port}"
     try:
         with socket.socket() as probe:
@@ -23,14 +26,16 @@ def check_address(address: str, port: str) -> str:
         return f"{where}: a port is a number up to 65535; unset it, and a free one is chosen"
     except OSError as error:
         if error.errno == errno.EADDRINUSE:
+            unset = "" if "MASTER_PORT" in ours else ", or unset it"
             return (
-                f"{where}: another program has this port, so torch.distributed cannot start; unset "
-                "MASTER_PORT, or set it to a free one"
+                f"{where}: another program has this port, so torch.distributed cannot start; set "
+                f"MASTER_PORT to a free one{unset}"
             )
         if error.errno == errno.EADDRNOTAVAIL:
+            unset = "" if "MASTER_ADDR" in ours else ", or unset it"
             return (
                 f"{where}: rank 0 runs on {socket.gethostname()}, which has another address, so "
-                "torch.distributed will not find it; unset MASTER_ADDR, or correct it"
+                f"torch.distributed will not find it; set MASTER_ADDR to that node's address{unset}"
             )
     return ""
 

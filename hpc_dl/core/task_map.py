@@ -1,6 +1,7 @@
 """Find the nodes of a job's ranks where the launcher's variables do not list them.
 
-Flux and PALS know the node of every rank. PBS and LSF list only the hosts of the allocation.
+Flux, PALS and Slurm's PMIx plugin know the node of every rank.
+PBS and LSF list only the hosts of the allocation.
 """
 
 import fcntl
@@ -96,6 +97,18 @@ def _read_apinfo(path: str) -> TaskMap | None:
     if is_valid:
         return TaskMap(names, [node for *_, node in ranks])
     return None
+
+
+def pmix_node_of_rank_0(environ: Mapping[str, str]) -> int | None:
+    """Return the index of rank 0's node in the step's node list, under ``srun --mpi=pmix``.
+
+    The plugin's task map lists blocks of ranks in order, as (first node, nodes, ranks per node).
+    """
+    step = f"slurm.pmix.{environ.get('SLURM_JOB_ID')}.{environ.get('SLURM_STEP_ID')}"
+    if environ.get("PMIX_NAMESPACE") != step:  # The map may be inherited from another step.
+        return None
+    found = re.match(r"\(vector,\((\d+),", environ.get("SLURM_PMIX_MAPPING_SERV", ""))
+    return int(found[1]) if found else None
 
 
 def allocated_slots(environ: Mapping[str, str]) -> dict[str, int]:

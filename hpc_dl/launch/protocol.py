@@ -70,6 +70,8 @@ class ExitReport:
     resumable: bool = False
     remedy: str = ""
     """Advice for the last line of the launcher's report."""
+    node: str = ""
+    """Slurm's name for the node of a remote rank, or else its hostname."""
 
 
 class ExitWithMessage(SystemExit):
@@ -130,6 +132,7 @@ def decode_exit_report(line: bytes) -> ExitReport:
             str(fields["traceback"]),
             bool(fields["resumable"]),
             str(fields.get("remedy", "")),
+            str(fields.get("node", "")),
         )
     except (ValueError, KeyError, TypeError):
         raise ValueError(f"not the exit report of a rank: {line[:80]!r}") from None

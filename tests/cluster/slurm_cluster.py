@@ -40,7 +40,8 @@ class CommandLine(NamedTuple):
 #: Nodes of the partition `main`, where tests work one after the other, and of `rough`, where jobs
 #: run all the while, and lose nodes.
 MAIN, ROUGH = 4, 16
-#: Nodes of the partition `renamed`, whose hostnames differ from their names in Slurm.
+#: Nodes of the partition `renamed`, whose hostnames differ from their names in Slurm, and whose
+#: order in topology.conf differs from that of their names.
 RENAMED = 3
 
 DIGITS = CommandLine(
@@ -106,6 +107,11 @@ _SINCE_24_05 = f"""\
 {_BEFORE_24_05},enable_stepmgr
 PrologFlags=Contain
 MaxBatchRequeue=3"""
+
+#: Since 26.05, Slurm numbers a step's tasks in the order of topology.conf.
+_SINCE_26_05 = f"""\
+{_SINCE_24_05}
+TopologyPlugin=topology/tree"""
 
 #: What runs in each node: its own name, shared memory, disk and table of hosts, and Slurm's daemon.
 _NODE = """
@@ -185,6 +191,21 @@ class Cluster:
         files = [f"--{n}{'' if n == 'socket' else '-file'}={self.folder}/munge/{n}" for n in names]
         return [*files, f"--key-file={key}"]
 
+    def _settings_of_version(self) -> str:
+        if self.version >= (26, 5):
+            return _SINCE_26_05
+        return _SINCE_24_05 if self.version >= (24, 5) else _BEFORE_24_05
+
+    def _topology(self) -> str:
+        """Return a tree that has the nodes of `renamed` in the reverse order of their names.
+
+        The other nodes share one switch, because many tests expect their ranks on h1 and h2.
+        """
+        others = ",".join(node for node in self.nodes if node not in self.renamed)
+        groups = [others, *reversed(self.renamed)]
+        leaves = [f"SwitchName=s{n} Nodes={nodes}" for n, nodes in enumerate(groups)]
+        return "\n".join([*leaves, f"SwitchName=root Switches=s[0-{len(leaves) - 1}]", ""])
+
     def _configure(self) -> None:
         port = free_port()
         addresses = [self.hosts.address(number) for number in range(len(self.nodes))]
@@ -201,11 +222,12 @@ class Cluster:
             renamed=",".join(self.renamed),
             addresses="NodeAddr=" + ",".join(addresses[:-1]),
             hostnames=",".join(hostnames[:-1]),
-            by_version=_SINCE_24_05 if self.version >= (24, 5) else _BEFORE_24_05,
+            by_version=self._settings_of_version(),
             bound=self.nodes[-1],
             bound_address=addresses[-1],
         )
         (self.folder / "slurm.conf").write_text(text)
+        (self.folder / "topology.conf").write_text(self._topology())
         bound = text.replace("task/none", "task/affinity").replace("/linuxproc", "/pgid")
         self.bound_configuration.write_text(bound)
         if self.version >= (24, 5):  # It would ask systemd for a cgroup, even if nothing uses one.

@@ -1,5 +1,6 @@
 """``hpc-dl launch --allocation`` starts ranks with srun, from a login node or a batch script."""
 
+import json
 import shlex
 import subprocess
 import sys
@@ -8,6 +9,8 @@ from pathlib import Path
 import pytest
 from harness.components import missing
 from slurm_cluster import Cluster
+
+from hpc_dl.core.run_files import RESTARTS
 
 pytestmark = [pytest.mark.system, pytest.mark.needs("slurm")]
 
@@ -97,6 +100,25 @@ print("step", os.environ["SLURM_STEP_ID"])
     assert done.returncode == 0, done.stderr
     # Steps 1 and 2 have checked the two nodes.
     assert sorted(done.stdout.splitlines()) == ["[0] step 3", "[1] step 3"]
+
+
+@pytest.mark.slow
+def test_a_device_error_is_blamed_on_the_node_that_srun_has_chosen(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    (tmp_path / "train.py").write_text("""
+import os, pathlib, time
+if "HPC_DL_STARTED_BEFORE" not in os.environ:
+    if os.environ["RANK"] == "3":
+        pathlib.Path("node").write_text(os.environ["SLURMD_NODENAME"])
+        raise RuntimeError("CUDA error: uncorrectable ECC error encountered")
+    time.sleep(1000)
+""")
+    salloc = ["salloc", "--partition=renamed", "--nodes=2", "--ntasks-per-node=2"]
+    done = cluster.run([*salloc, *LAUNCH, "--run-dir=run", "train.py"], folder=tmp_path)
+    assert done.returncode == 0, done.stderr
+    restart = json.loads((tmp_path / "run" / RESTARTS).read_text())
+    assert restart["node"] == (tmp_path / "node").read_text()
 
 
 def test_the_task_map_of_pals_is_read(cluster: Cluster) -> None:

@@ -99,6 +99,7 @@ class JobResult:
         error: The best description of the first failure that a rank reported, if any did.
         is_final: Whether a restart would destroy work, as when the script has run to its end.
         is_rank_0_done: Whether rank 0 has run the script to its end.
+        failed_node: The node that the failed rank has reported, if it is a remote one.
     """
 
     code: int
@@ -113,6 +114,7 @@ class JobResult:
     error: str = ""
     is_final: bool = False
     is_rank_0_done: bool = False
+    failed_node: str = ""
 
     def ending(self) -> Ending:
         """Return the record that ``hpc-dl status`` reads, as it does for a Slurm job."""
@@ -212,7 +214,9 @@ def _failed_ranks_result(job: JobObservations, failed: Mapping[int, ExitReport])
     if report.remedy:
         message += f"\n{report.remedy}"
     error = report.traceback or report.summary or f"exit code {report.code}"
-    return JobResult(report.code, message, first, report.traceback, error=error)
+    return JobResult(
+        report.code, message, first, report.traceback, error=error, failed_node=report.node
+    )
 
 
 def _crash_result(job: JobObservations, rank: int, status: int) -> JobResult:

@@ -75,7 +75,7 @@ class Spares:
 
     def _use(self, nodes: Collection[str]) -> None:
         chosen = set(nodes)
-        working = [node for node in self._allocated if node in chosen]  # Slurm's order of ranks
+        working = [node for node in self._allocated if node in chosen]
         self._file.write_text("".join(f"{node}\n" for node in working))
         self.working = working
 

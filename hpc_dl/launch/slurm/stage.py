@@ -261,7 +261,7 @@ def ended_jobs(candidates: Collection[str]) -> set[str]:
 
 
 def _node_groups(run: Path, elastic: bool) -> list[list[str]]:
-    """Return the nodes of each component of the job, in the order of their ranks."""
+    """Return the nodes of each component of the job, as Slurm lists them."""
     parts = [os.environ.get(f"SLURM_JOB_NODELIST_HET_GROUP_{n}") for n in (0, 1)]
     lists = list(filter(None, parts)) or [os.environ["SLURM_JOB_NODELIST"]]
     lost: Sequence[str] = ()

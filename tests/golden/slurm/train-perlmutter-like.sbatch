@@ -49,9 +49,9 @@ export PYTHONUNBUFFERED=1
 export PYTHONHASHSEED=${PYTHONHASHSEED:-0}  # all ranks iterate over a set in the same order
 export SLURM_EXPORT_ENV=ALL  # make srun pass on all variables, even after sbatch --export=NONE
 export GLOO_SOCKET_IFNAME=${GLOO_SOCKET_IFNAME:-hsn0} NCCL_SOCKET_IFNAME=${NCCL_SOCKET_IFNAME:-hsn0}
-# Rank 0 runs on this node; use its address on that interface for the rendezvous.
+# This node's address on that interface, for staging, and for the rendezvous if rank 0 runs here.
 HPC_DL_LAUNCH_ADDRESS=$(PATH=$PATH:/usr/sbin:/sbin ip -o -4 address show dev hsn0 | awk '{sub("/.*", "", $4); print $4; exit}')
-export HPC_DL_LAUNCH_ADDRESS
+export HPC_DL_LAUNCH_ADDRESS HPC_DL_NODE_ADDRESSES=$SLURMD_NODENAME=$HPC_DL_LAUNCH_ADDRESS
 export NCCL_NET='AWS Libfabric'  # fail instead of falling back to TCP
 export FI_MR_CACHE_MONITOR="userfaultfd" FI_CXI_DISABLE_HOST_REGISTER="1" FI_CXI_DEFAULT_CQ_SIZE="131072"
 export FI_CXI_RX_MATCH_MODE="hybrid" FI_CXI_RDZV_THRESHOLD="0" FI_CXI_RDZV_GET_MIN="0" FI_CXI_RDZV_EAGER_SIZE="0"
@@ -69,7 +69,7 @@ launch=(srun --mpi=cray_shasta --kill-on-bad-exit=1 --wait=0 --cpus-per-task=32 
 [[ -z $HPC_DL_CHECK_DEVICES ]] || exec "${launch[@]}" sh -c 'python3 -m hpc_dl.health.devices || true'  # one faulty node must not end the step
 
 # shellcheck disable=SC2016,SC2155  # Collect the nodes' addresses for TF_CONFIG and MASTER_ADDR.
-export HPC_DL_NODE_ADDRESSES=$(timeout -k 5 60 srun --overlap --mpi=none --input=none --nodes="$SLURM_JOB_NUM_NODES" --ntasks="$SLURM_JOB_NUM_NODES" --ntasks-per-node=1 sh -c 'PATH=$PATH:/usr/sbin:/sbin ip -o -4 address show dev "$0" | sed -n "1s|.* inet \([0-9.]*\).*|$SLURMD_NODENAME=\1|p"' hsn0 | awk '(n += length + 1) < 100000')
+export HPC_DL_NODE_ADDRESSES+=' '$(timeout -k 5 60 srun --overlap --mpi=none --input=none --nodes="$SLURM_JOB_NUM_NODES" --ntasks="$SLURM_JOB_NUM_NODES" --ntasks-per-node=1 sh -c 'PATH=$PATH:/usr/sbin:/sbin ip -o -4 address show dev "$0" | sed -n "1s|.* inet \([0-9.]*\).*|$SLURMD_NODENAME=\1|p"' hsn0 | awk '(n += length + 1) < 100000')
 run_step "${launch[@]}" python3 -m hpc_dl.cli preflight --ranks=8 --gpus=4 --script=jobs/digits.py --bandwidth=60 &&
     run_step "${launch[@]}" python3 -m hpc_dl.launch.worker jobs/digits.py --epochs 20
 exit

@@ -17,6 +17,7 @@ from hpc_dl.core.framework_variables import (
     LAUNCH_VARIABLES,
     PORTS,
     expand_hosts,
+    find_meeting,
     find_other_node,
     framework_variables,
 )
@@ -41,8 +42,10 @@ def openmpi(rank: int, size: int, local_rank: int, local_size: int) -> Environme
 
 
 def slurm_step(rank: int, local_rank: int, node: int, **more: str) -> Environment:
-    """Return the variables of a task among five on three nodes."""
+    """Return the variables of a task among five on three nodes, under `srun --mpi=pmix`."""
     return {
+        "PMIX_NAMESPACE": "slurm.pmix.77.1",
+        "SLURM_PMIX_MAPPING_SERV": "(vector,(0,2,2),(2,1,1))",
         "SLURM_JOB_ID": "77",
         "SLURM_STEP_ID": "1",
         "SLURM_JOB_NODELIST": "n[08-11]",
@@ -76,9 +79,15 @@ def position(found: Environment) -> list[int]:
         (slurm_step(3, 1, 1), [3, 5, 1, 2, 1], "n08"),
         (slurm_step(4, 0, 2, PMIX_RANK="4"), [4, 5, 0, 1, 2], "n08"),
         (slurm_step(3, 1, 1, PMI_RANK="3", PMI_SIZE="5"), [3, 5, 1, 2, 1], "n08"),
-        (slurm_step(3, 1, 1, HPC_DL_LAUNCH_ADDRESS="10.0.0.8"), [3, 5, 1, 2, 1], "10.0.0.8"),
+        (slurm_step(3, 1, 1, HPC_DL_NODE_ADDRESSES="n08=10.0.0.8"), [3, 5, 1, 2, 1], "10.0.0.8"),
         # mpirun hands on the variables of the batch shell, or of a step that starts daemons.
         ({**slurm_step(0, 0, 0), **openmpi(3, 8, 1, 2)}, [3, 8, 1, 2, 1], "n08"),
+        (
+            {"SLURM_JOB_NODELIST": "n[1-2]", "PMIX_NAMESPACE": "prterun-n2-99@1"}
+            | openmpi(3, 4, 1, 2),
+            [3, 4, 1, 2, 1],
+            "n2",
+        ),
         (
             {"PMI_RANK": "1", "PMI_SIZE": "2", "MPI_LOCALRANKID": "1", "MPI_LOCALNRANKS": "2"},
             [1, 2, 1, 2, 0],
@@ -98,7 +107,7 @@ def position(found: Environment) -> list[int]:
     ],
     ids=[
         *("launch", "hosts", "mpirun", "srun", "pmix", "pmi2", "interface"),
-        *("submit, mpirun", "Hydra", "servers"),
+        *("submit, mpirun", "mpirun on the second node", "Hydra", "servers"),
     ],
 )
 def test_each_launcher(environ: Environment, expected: list[int], address: str) -> None:
@@ -140,16 +149,54 @@ def test_tensorflow_gets_an_address_for_each_rank() -> None:
     assert config["task"] == {"type": "worker", "index": 3}
     hosts = ["n08:20002", "n08:20003", "n09:20002", "n09:20003", "n10:20002"]
     assert config["cluster"] == {"worker": hosts}
-    # Slurm's default where each node has one rank.
-    cyclic = json.loads(variables({**environ, "SLURM_DISTRIBUTION": "cyclic"})["TF_CONFIG"])
-    hosts = ["n08:20002", "n09:20002", "n10:20002", "n08:20003", "n09:20003"]
-    assert cyclic["cluster"] == {"worker": hosts}
-    # Not where it could be wrong, or is so long that no program can be started with it.
-    plane = {**environ, "SLURM_DISTRIBUTION": "plane=2"}
-    assert "TF_CONFIG" not in variables(plane)
-    assert "TF_CONFIG" in variables({**plane, **openmpi(3, 8, 1, 2)})  # that of its daemons
+    # Not where it is so long that no program can be started with it.
     many = {LAUNCH_HOSTS: ",".join(f"node{n}:8" for n in range(1000)), **openmpi(9, 8000, 1, 8)}
     assert "TF_CONFIG" not in variables(many)
+
+
+@pytest.mark.parametrize(
+    "node_of_rank",
+    [(0, 0, 1, 1, 2), (2, 1, 1, 0, 0), (0, 0, 2, 1, 1), (0, 1, 2, 0, 1), (1, 0, 2, 0, 1)],
+    ids=["in order", "reversed", "rank 0 first", "cyclic", "arbitrary"],
+)
+@pytest.mark.parametrize("has_map", [True, False])
+def test_the_order_of_slurms_node_list_means_nothing(
+    node_of_rank: tuple[int, ...], has_map: bool
+) -> None:
+    first = f"n{8 + node_of_rank[0]:02}"
+    blocks = ",".join(f"({node},1,1)" for node in node_of_rank)
+    given = {"SLURM_PMIX_MAPPING_SERV": f"(vector,{blocks})", LAUNCH_ADDRESS: "the batch node"}
+    if not has_map:  # It is that of the step which has submitted the job.
+        given["PMIX_NAMESPACE"] = "slurm.pmix.76.1"
+    configs = []
+    groups = set()
+    for rank, node in enumerate(node_of_rank):
+        environ = slurm_step(rank, node_of_rank[:rank].count(node), node, **given)
+        place = find_place(environ)
+        assert (find_meeting(place, environ) is None) == has_map
+        assert ("MASTER_ADDR" in variables(environ)) == has_map
+        found = framework_variables(place, environ, "" if has_map else first)
+        assert found["MASTER_ADDR"] == first
+        assert found["JAX_COORDINATOR_ADDRESS"].startswith(f"{first}:")
+        assert found["LOCAL_WORLD_SIZE"] == str(node_of_rank.count(node))
+        assert (found["NODE_RANK"] == "0") == (place.node == first)
+        groups.add((found["NODE_RANK"], node))
+        configs.append(config := json.loads(found["TF_CONFIG"]))
+        assert config["cluster"]["worker"][config["task"]["index"]].startswith(f"{place.node}:")
+        assert config["cluster"] == configs[0]["cluster"]
+    assert sorted(number for number, _ in groups) == ["0", "1", "2"]
+    assert configs[0]["task"]["index"] == 0
+    assert sorted(config["task"]["index"] for config in configs) == list(range(5))
+
+
+def test_ranks_meet_only_if_they_need_to() -> None:
+    step = slurm_step(3, 1, 1, PMIX_NAMESPACE="", HPC_DL_NODE_ADDRESSES="n08=10.0.0.8")
+    meeting = find_meeting(find_place(step), step)
+    assert meeting is not None
+    assert (meeting.address, meeting.own_node) == ("10.0.0.8", "n09")
+    one_node = {"SLURM_STEP_NODELIST": "n09", "SLURM_STEP_TASKS_PER_NODE": "5"}
+    for more in ({"MASTER_ADDR": "n10"}, one_node, openmpi(3, 8, 1, 2)):
+        assert find_meeting(find_place(step | more), step | more) is None
 
 
 def test_jax_finds_the_rank() -> None:
@@ -221,6 +268,8 @@ def test_an_address_that_cannot_work_is_reported(monkeypatch: pytest.MonkeyPatch
 
     monkeypatch.setattr(socket.socket, "bind", bind)
     assert "has another address" in check_address("127.0.0.1", port)
+    assert "unset" in check_address("127.0.0.1", port)
+    assert "unset" not in check_address("127.0.0.1", port, ["MASTER_ADDR"])
 
 
 def test_the_device_that_leads_to_other_nodes() -> None:
