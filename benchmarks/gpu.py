@@ -63,7 +63,7 @@ def parse_options() -> argparse.Namespace:
         help=f"all, or a comma-separated list of {', '.join(VARIANTS)}",
     )
     command.add_argument("--rounds", type=positive, default=5, help="timed rounds of each variant")
-    command.add_argument("--round-ms", type=positive, default=80, help="minimum length of a round")
+    command.add_argument("--round-ms", type=positive, default=80, help="the length of a round")
 
     command = commands.add_parser("saves", parents=[common], help="saves and restores of 4 GB")
     command.add_argument("--repeats", type=positive, default=1, help="saves of each variant")

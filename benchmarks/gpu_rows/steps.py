@@ -18,6 +18,7 @@ from gpu_rows.models import MODELS, Model, Step, lacks_torchvision
 from gpu_rows.report import Report
 from gpu_rows.timing import seconds_per_call
 from gpu_rows.variants import NEED_GRAPHS, VARIANTS, WARMUP_STEPS, ddp_options, why_not_run
+from hpc_dl.core.text import plural
 
 #: Another variant is built beside the others if this multiple of their peak memory is free.
 MEMORY_MARGIN = 1.5
@@ -28,13 +29,14 @@ class Schedule(NamedTuple):
 
     rounds: int
     round_seconds: float
-    """The minimum length of a round."""
+    """The approximate length of a round."""
     round_steps: int = 2
     """The minimum number of steps in a round, so that the host can run ahead of the GPU."""
     warmup_steps: int = WARMUP_STEPS
 
 
-TINY_SCHEDULE = Schedule(rounds=1, round_seconds=0.0, round_steps=1, warmup_steps=1)
+#: DDP rebuilds its buckets in the second step, which synchronizes.
+TINY_SCHEDULE = Schedule(rounds=1, round_seconds=0.0, round_steps=1, warmup_steps=2)
 
 
 @dataclass
@@ -53,7 +55,10 @@ class Timing:
 
 @contextmanager
 def count_synchronizations(counts: list[str]) -> Iterator[None]:
-    """Append the number of times that torch has made the host wait for a CUDA stream."""
+    """Append the number of times that torch has made the host wait for a CUDA stream.
+
+    Some of torch's C++ code prints its warning instead, which is not counted.
+    """
     if hvd.device().type != "cuda":
         yield
         return
@@ -152,7 +157,7 @@ class StepBenchmark:
         yield
         if not reduced.buckets:
             raise RuntimeError("no bucket has reached NCCL; update the patches in one_rank.py")
-        counts.append(f"{reduced.buckets} buckets of {reduced.nbytes / 1e6:.1f} MB in all")
+        counts.append(f"{reduced.nbytes / 1e6:.1f} MB in {plural(reduced.buckets, 'bucket')}")
 
     def _time_round(self, name: str, timing: Timing) -> bool:
         """Time one round on the slowest rank, and return whether it has succeeded."""
@@ -194,7 +199,8 @@ def run(
     report.line(f"DDP has {settings}. The variant plain does not communicate.")
     if hvd.size() == 1:
         report.line(one_rank.NOTE)
-    report.line(f"Median (min-max) of {schedule.rounds} rounds, peak memory, and counts per step:")
+    rounds = plural(schedule.rounds, "round")
+    report.line(f"Median (min-max) of {rounds}, peak memory, and counts per step:")
     benchmark = StepBenchmark(report, schedule, folder, tiny)
     ordered = [variant for variant in VARIANTS if variant in variants]
     for name in dict.fromkeys(models):
