@@ -14,7 +14,7 @@ major=${runtime[0]##*.}
 flags=(-std=c++20 -O1 -g1 -fPIC -Wall -Wno-unused-result -Wno-unused-value -Wno-nonnull
        -isystem "${runtime[0]%/lib/*}/include" -isystem "$site/nvidia/nccl/include"
        -isystem "$site/triton/backends/nvidia/include" -isystem "$torch/include")
-if ((major < 13)); then flags+=(-fno-access-control); fi
+flags+=(-fno-access-control)
 compilers=()
 for name in cuda nccl horovod kernels; do
     if ! [[ build/$name.o -nt $name.cpp && build/$name.o -nt mock.h && build/$name.o -nt $torch/version.py ]]; then

@@ -237,11 +237,8 @@ void replace_all(DispatchKey key, DispatchKey cpu_key) {
       return result.alias_info() && !result.alias_info()->isWrite();
     });
     if (is_view) continue;
-#if CUDART_VERSION >= 13000
-    auto original = op->getComputedKernelForDispatchKey(key).kernelFunction();
-#else  // torch 2.9 has no accessor for this private member; see build.sh.
+    // torch 2.11 has no accessor for this private member; see build.sh.
     auto original = op->getComputedKernelForDispatchKey(key).kernel_;
-#endif
     auto add = [&](auto kernel) {
       library->impl(toString(full_name).c_str(), torch::CppFunction::makeFromBoxedFunctor(std::move(kernel)));
     };
