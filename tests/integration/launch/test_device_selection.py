@@ -7,6 +7,8 @@ import sys
 import pytest
 import simulator
 
+from hpc_dl.launch.driver.devices import count_gpus
+
 pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun"), pytest.mark.accelerator]
 
 TRAIN = """
@@ -41,6 +43,12 @@ hvd.shutdown()
 """
 
 
+@pytest.fixture
+def two_gpus(on_accelerator):
+    if on_accelerator[simulator.DEVICE] == "gpu" and count_gpus() < 2:
+        pytest.skip("this machine has a single GPU")
+
+
 def launch(tmp_path, environment, ranks, body, before_import=""):
     """Run a script; return its output, and on the simulator the contexts of each rank."""
     (tmp_path / "script.py").write_text(TRAIN.format(body=body, before_import=before_import))
@@ -67,7 +75,7 @@ train("cpu", "on-cpu")
 assert not gpus.is_initialized()
 assert "simulator" not in sys.modules or not sys.modules["simulator"].contexts()
 device = train(torch.accelerator.current_accelerator().type, "on-gpu")  # as model.cuda() does
-assert device == hvd.device() and device.index == hvd.local_rank()
+assert device == hvd.device() and device.index == hvd.local_rank() % gpus.device_count()
 """
     _, contexts = launch(tmp_path, on_accelerator, 2, body)
     assert contexts == [[0], [1]] or on_accelerator[simulator.DEVICE] == "gpu"
@@ -78,11 +86,12 @@ def test_a_loader_thread_is_the_first_to_use_the_gpu(tmp_path, on_accelerator):
     body = """
 from concurrent.futures import ThreadPoolExecutor
 hvd.init()
+own = hvd.local_rank() % gpus.device_count()
 for _ in range(2):
     with ThreadPoolExecutor(1) as loader:
         batch = loader.submit(lambda: torch.ones(2).to(hvd.device())).result()
-    assert batch.device == hvd.device() and batch.device.index == hvd.local_rank()
-assert gpus.current_device() == hvd.local_rank()
+    assert batch.device == hvd.device() and batch.device.index == own
+assert gpus.current_device() == own
 """
     launch(tmp_path, on_accelerator, 2, body)
 
@@ -106,14 +115,14 @@ with torch.inference_mode():
 
 
 @pytest.mark.slow
-def test_one_visible_gpu_for_each_rank(tmp_path, on_accelerator):
+def test_one_visible_gpu_for_each_rank(tmp_path, on_accelerator, two_gpus):
     mask = "os.environ['CUDA_VISIBLE_DEVICES'] = os.environ['LOCAL_RANK']"
     body = "hvd.init()\nassert train(hvd.device(), 'run').index == 0\nassert hvd.size() == 2"
     launch(tmp_path, on_accelerator, 2, body, mask)
 
 
 @pytest.mark.slow
-def test_the_scripts_own_choice_is_kept(tmp_path, on_accelerator):
+def test_the_scripts_own_choice_is_kept(tmp_path, on_accelerator, two_gpus):
     body = """
 gpus.set_device(1 - int(os.environ["LOCAL_RANK"]))
 hvd.init()
@@ -124,7 +133,7 @@ assert train(hvd.device(), "run").index == 1 - hvd.local_rank()
 
 
 @pytest.mark.slow
-def test_more_ranks_than_gpus_is_an_error_whose_remedy_works(tmp_path, on_accelerator):
+def test_leaving_other_gpus_idle_is_an_error_whose_remedy_works(tmp_path, on_accelerator, two_gpus):
     body = """
 hvd.init()
 try:
