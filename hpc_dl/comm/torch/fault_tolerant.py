@@ -4,7 +4,9 @@ Host arrays use the ``tcp`` communicator's transport. Gloo is not used, because 
 interrupted while it waits for a stopped or unreachable rank.
 """
 
+import os
 import threading
+import time
 import weakref
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -25,8 +27,8 @@ from hpc_dl.comm.tcp.communicator import TcpCommunicator
 from hpc_dl.comm.tcp.member import Member, local_member
 from hpc_dl.comm.tcp.roster import MAX_TIMEOUT, MIN_TIMEOUT
 from hpc_dl.comm.torch.communicator import make_process_group
-from hpc_dl.comm.torch.devices import DeviceCollectives, DeviceTensors, check_backend
-from hpc_dl.comm.torch.store import dist, host_elastic_store, open_store
+from hpc_dl.comm.torch.devices import DeviceCollectives, DeviceTensors, check_backend, has_nccl2
+from hpc_dl.comm.torch.store import START_TIMEOUT, dist, host_elastic_store, open_store
 from hpc_dl.core.arrays import gpu_module, is_device_tensor
 from hpc_dl.core.arrays.gpus import used_device
 from hpc_dl.core.environment import temporary_variables
@@ -107,9 +109,12 @@ class ElasticGroup(DeviceTensors, TcpCommunicator):
 
         def connect() -> Any:
             own = dist.PrefixStore(prefix, store or open_store(first, int(port), None, False))
-            return make_process_group(
+            group = make_process_group(
                 own, self.rank, self.size, backend, host, abortable=True, device=device
             )
+            if backend == "nccl":
+                _initialize_nccl(group, device)
+            return group
 
         self._recoverable.connect(connect)
         return self._recoverable
@@ -207,10 +212,10 @@ class WarmupGroup(DeviceTensors, WarmupCommunicator):
 class RecoverableCollectives(DeviceCollectives):
     """The collectives of a process group, issued through a helper thread that can be abandoned.
 
-    NCCL's collectives usually wait on the GPU, where they can be aborted. But to connect the ranks
-    NCCL blocks the host, in the first call and in some later ones, and cannot be interrupted there.
-    The helper thread is then left behind until NCCL notices the loss by itself. The caller waits
-    until each collective is enqueued, so they are still issued in program order.
+    NCCL's collectives usually wait on the GPU, where they can be aborted. But the host waits while
+    NCCL connects the ranks, and torch cannot abort a communicator that is being initialized. The
+    helper thread is then left behind, until NCCL notices the loss or the start timeout expires. The
+    caller waits until each collective is enqueued, so they are still issued in program order.
     """
 
     def __init__(
@@ -246,8 +251,20 @@ class RecoverableCollectives(DeviceCollectives):
         """Create the process group. Collective: every rank must call it."""
         if (gpus := device_module()) is not None:
             self._device = used_device(gpus)
-        with temporary_variables(_SURVIVE):
-            self._backend = self._run(make_group)
+
+        def make_backend() -> None:
+            group = make_group()
+            with self._lock:
+                if not self._lost:
+                    self._backend = group
+                    return
+            _abort(group)  # The caller has gone on without it.
+
+        # Before 2.16, torch takes the limit of the initialization from this variable, at first use.
+        name = "TORCH_NCCL_NONBLOCKING_TIMEOUT"
+        seconds = os.environ.get(name, f"{START_TIMEOUT.total_seconds():.0f}")
+        with temporary_variables({**_SURVIVE, name: seconds}):
+            self._run(make_backend)
         if self._on_error is not None:
             arguments = weakref.ref(self), self._released
             threading.Thread(
@@ -385,6 +402,32 @@ class RecoverableCollectives(DeviceCollectives):
             self._queue.abandon()
         else:
             self._queue.close()
+
+
+def _initialize_nccl(group: Any, device: torch.device) -> None:
+    """Initialize a group's communicator within the start timeout, or abort it. Collective.
+
+    Only that limit ends the wait for a lost rank, in which torch and NCCL spin. ``abort`` finds no
+    communicator until the wait is over, and before torch 2.16 it blocks on the communicator's lock.
+    """
+    timeout = None
+    if has_nccl2():
+        timeout = group.options._timeout
+        group.set_timeout(START_TIMEOUT)
+    begin = time.monotonic()
+    try:
+        # An empty collective waits for the communicator, but leaves no kernel on the GPU.
+        group.allreduce([torch.empty(0, device=device)], dist.AllreduceOptions()).wait()
+    except RuntimeError as error:
+        _abort(group)
+        if time.monotonic() - begin >= START_TIMEOUT.total_seconds():
+            error.add_note(
+                "NCCL has not connected the ranks in time. Check the network between the GPUs with "
+                "NCCL_DEBUG=WARN, or raise HPC_DL_START_TIMEOUT"
+            )
+        raise
+    if timeout is not None:
+        group.set_timeout(timeout)
 
 
 def _watch_for_error(

@@ -27,6 +27,22 @@ def test_a_call_that_blocks_the_host_is_left_behind() -> None:
     ends.set()
 
 
+def test_a_group_that_connects_after_the_loss_is_aborted() -> None:
+    devices, aborted = RecoverableCollectives(2, lambda error: error), threading.Event()
+
+    def connect() -> SimpleNamespace:
+        devices.interrupt("a rank is lost")
+        has_left.wait(60)
+        return SimpleNamespace(abort=aborted.set)
+
+    has_left = threading.Event()
+    with pytest.raises(PeerFailedError, match="a rank is lost"):
+        devices.connect(connect)
+    devices.abandon()
+    has_left.set()
+    assert aborted.wait(10)
+
+
 @pytest.mark.parametrize("method", ["abort", "_abort"])
 def test_a_gpu_that_cannot_be_freed_is_an_error(
     method: str, monkeypatch: pytest.MonkeyPatch
