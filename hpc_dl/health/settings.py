@@ -81,13 +81,14 @@ def _seconds(variable: str, environ: Mapping[str, str]) -> float:
 
 
 def collective_timeout(environ: Mapping[str, str]) -> timedelta | None:
-    """Return the default timeout for a script's process groups, or None to keep torch's.
+    """Return the default timeout of process groups, or None to keep torch's.
 
     NCCL's watchdog cannot tell a hang from ranks that wait for a long validation. The hang timeout
     can, so it replaces the watchdog. Without it, nothing else would end a hung job.
     """
-    # Some backends keep the milliseconds in 32 bits.
-    return timedelta(days=24) if hang_timeout(environ) else None
+    if not hang_timeout(environ) or environ.get(ENABLED) == "0":
+        return None
+    return timedelta(days=24)  # Some backends keep the milliseconds in 32 bits.
 
 
 def run_directory(environ: Mapping[str, str]) -> Path | None:

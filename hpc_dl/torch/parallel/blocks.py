@@ -132,6 +132,7 @@ class BlockOrder:
         """Describes the latest forward pass, until the ranks have agreed on it."""
         self._results: list[tuple[str, list[Node]]] | None = None
         """The autograd nodes of each block's outputs, until the backward pass begins."""
+        root.register_forward_pre_hook(self._before_root, prepend=True)
         root.register_forward_pre_hook(self._begin)
         root.register_forward_hook(self._end, prepend=True)
         for block in self._names:
@@ -156,6 +157,11 @@ class BlockOrder:
         finally:
             self._shares_loss = False
             self._unconfirmed = []
+
+    def _before_root(self, *_: Any) -> None:
+        """Wait on the host for a rank that is busy between two passes, as ``step`` does."""
+        if self.predicts and self._is_sharded and not self._shares_loss:
+            _agree(self._shards, "the start of a forward pass")
 
     def _begin(self, root: nn.Module, _: Any) -> None:
         self._confirm()

@@ -151,6 +151,7 @@ class ParallelModel:
         with self._same_dropout():
             if self.mesh.pipeline_size > 1:
                 return self._pipeline(self._inputs(args or kwargs))  # type: ignore[arg-type]
+            self._pipeline._wait_for(self.mesh.tensor)
             if torch.is_grad_enabled():
                 self._pipeline.note_unfrozen()
                 return self.module(*args, **self._without_cache(kwargs))

@@ -62,7 +62,7 @@ from hpc_dl.torch.pipelining.transfers import Groups
 from hpc_dl.torch.sync.clipping import divided_pipelines, reduce_local_gradients
 from hpc_dl.torch.sync.patches import reduce_before_clipping
 from hpc_dl.torch.sync.synchronizer import GradientSynchronizer
-from hpc_dl.world import Mesh, allgather_object, broadcast_object, current
+from hpc_dl.world import Mesh, ProcessSet, allgather_object, broadcast_object, current
 
 _EQUALLY_OFTEN = (
     "All ranks must call step() and evaluate() equally often: give a ShardedSampler "
@@ -243,6 +243,7 @@ class Pipeline:
         changed = {name: not was for name, p, was in self._trainable if p.requires_grad != was}
         shapes = [tuple(x.shape) for x in tensors_in(microbatch)]
         autocast = torch.is_autocast_enabled(kind) and str(torch.get_autocast_dtype(kind))
+        self._wait_for(self.mesh.tensor)
         found = self._from_all(((batch.weights, shapes, autocast), changed))
         if any(other != found[0][0] for other, _ in found):
             ranks = zip(self.mesh.pipeline.ranks, found, strict=True)
@@ -252,6 +253,8 @@ class Pipeline:
                 "autocast. All of them need the same batch: give the sampler mesh.data_rank and "
                 "mesh.data_size, and use the same seed"
             )
+        if loss_fn is not None and not self._is_global:  # Otherwise, they have compared batches.
+            self._wait_for_replicas()
         if changed := {name: flag for _, part in found for name, flag in part.items()}:
             self._splitter.follow(changed)
             stages.ties.follow(changed)
@@ -271,6 +274,26 @@ class Pipeline:
             raise refusal or error(message)
         if any(is_new for _, is_new, _ in ends):
             self._adopt_scaler(scaler, loss_fn)
+
+    def _wait_for(self, ranks: ProcessSet | None) -> None:
+        """Wait on the host for some ranks, which may be busy for longer than NCCL's timeout."""
+        if ranks is not None and self._device.type != "cpu":
+            ranks.group().none_joined()  # Ranks that have joined take part in this agreement.
+
+    def _wait_for_replicas(self) -> None:
+        """Wait on the host for all stages of the replicas with which this step reduces gradients.
+
+        A stage that waited for them only in its backward pass would leave its neighbors in NCCL.
+        """
+        if self.mesh.data_size == 1 or self._device.type == "cpu":
+            return
+        if self._stages.fsdp.modules:
+            self._wait_for(self.mesh.data)
+        elif self.mesh.pipeline_size > 1:  # Without an optimizer, a replica may step alone.
+            for owner in self._synchronizers():
+                if owner.combines:
+                    self._wait_for(owner.options.process_set)
+        self._from_all(None)  # A frozen stage has waited for no replica.
 
     def note_unfrozen(self) -> None:
         """Prepare FSDP for the gradients of parameters that were frozen; ``step`` does this."""
@@ -416,12 +439,16 @@ class Pipeline:
         With several stages on a rank, or separate weight gradients, it cannot tell which backward
         pass is the last, and waits for its ``step``.
         """
+        for owner in self._synchronizers():
+            owner.synchronize_for_clipping()
+
+    def _synchronizers(self) -> list[GradientSynchronizer]:
+        """Return the synchronizer of each ``DistributedOptimizer`` of these parameters."""
         owners = [x for x in current().optimizers if isinstance(x, GradientSynchronizer)]
         by_parameter = {id(p): owner for owner in owners for _, p in owner.named}
         # The order of the parameters is the same on all replicas.
-        for owner in dict.fromkeys(by_parameter.get(id(p)) for p in self.parameters()):
-            if owner is not None:
-                owner.synchronize_for_clipping()
+        found = dict.fromkeys(by_parameter.get(id(p)) for p in self.parameters())
+        return [owner for owner in found if owner is not None]
 
     @property
     def has_result(self) -> bool:
@@ -468,6 +495,9 @@ class Pipeline:
             The state dict on the first rank of the first pipeline, and None on all other ranks.
         """
         state = self.state_dict()
+        if self._is_sharded:
+            self._wait_for(self.mesh.tensor)
+            self._wait_for(self.mesh.data)
         is_first = 0 in self.mesh.pipeline.ranks
         whole: dict[int, Any] = {}  # by id, since tied weights have several names
         for name, x in state.items():

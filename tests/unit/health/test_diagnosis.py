@@ -202,6 +202,7 @@ def test_an_invalid_timeout_is_refused(text: str) -> None:
 def test_the_hang_timeout_replaces_that_of_the_collectives() -> None:
     assert collective_timeout({}) is None
     assert collective_timeout({HANG_TIMEOUT: "20"}).days > 7
+    assert collective_timeout({HANG_TIMEOUT: "20", "HPC_DL_MONITOR": "0"}) is None
 
 
 def test_the_last_record_of_each_hang_is_read(tmp_path: Path) -> None:
