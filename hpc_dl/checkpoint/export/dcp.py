@@ -5,6 +5,7 @@ files in which every chunk is the output of ``torch.save``. torch's own reader u
 metadata without restrictions. Ours unpickles nothing: it parses both kinds of file as data.
 """
 
+import inspect
 import io
 import math
 import warnings
@@ -314,13 +315,18 @@ def write_dcp(folder: Path, state: Mapping[str, Any]) -> None:
             value = self.state_dict[index.fqn]
             return tensor_of("torch", sources[id(value)].read()) if id(value) in sources else value
 
+    # torch 2.6 lacks the argument, and saves in one process whenever there is no process group.
+    alone: dict[str, Any] = {}
+    if "no_dist" in inspect.signature(save).parameters:
+        alone["no_dist"] = True
     try:
         # The writer keeps all tensors of a file until it closes it, so each gets its own file.
         writer = FileSystemWriter(folder, single_file_per_rank=False, per_thread_copy_ahead=0)
         with warnings.catch_warnings():
             warnings.filterwarnings("ignore", "torch.distributed is")  # "in a single process"
+            warnings.filterwarnings("ignore", "TypedStorage is deprecated")  # from torch 2.6
             placeholders = tree_map(placeholder, dict(state))
-            save(placeholders, storage_writer=writer, planner=Planner(), no_dist=True)
+            save(placeholders, storage_writer=writer, planner=Planner(), **alone)
     except CheckpointException as error:
         ((cause, _),) = error.failures.values()
         if isinstance(cause, OSError):

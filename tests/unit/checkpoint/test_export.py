@@ -283,7 +283,7 @@ def test_torch_resumes_from_an_exported_dcp_checkpoint(tmp_path: Path) -> None:
     train_step(model, optimizer)
     export(save(tmp_path, model=model, optimizer=optimizer), tmp_path / "dcp", "--format", "dcp")
     state = dict(zip(("model", "optimizer"), get_state_dict(again, other), strict=True))
-    dcp.load(state, checkpoint_id=tmp_path / "dcp", no_dist=True)
+    dcp.load(state, checkpoint_id=tmp_path / "dcp")
     set_state_dict(
         again, other, model_state_dict=state["model"], optim_state_dict=state["optimizer"]
     )
@@ -296,7 +296,7 @@ def test_torch_resumes_from_an_exported_dcp_checkpoint(tmp_path: Path) -> None:
 def test_a_dcp_checkpoint_is_exported(place: str | None, tmp_path: Path) -> None:
     model = tiny_model().bfloat16()
     state = {"app": {"model": model.state_dict()}} if place else {**model.state_dict(), "step": 3}
-    dcp.save(state, checkpoint_id=tmp_path / "dcp", no_dist=True)
+    dcp.save(state, checkpoint_id=tmp_path / "dcp")
     model.config.save_pretrained(tmp_path)
     options = ("--format", "transformers", "--config", tmp_path, "--part", place or "model")
     export(tmp_path / "dcp", tmp_path / "out", *options)
@@ -316,7 +316,7 @@ class MakesDirectory:
 def test_dcp_files_cannot_run_code(tmp_path: Path) -> None:
     layer, folder, mark = torch.nn.Linear(2, 2), tmp_path / "dcp", tmp_path / "mark"
     state = {"model": {**layer.state_dict(), "extra": MakesDirectory(mark)}}
-    dcp.save(state, checkpoint_id=folder, no_dist=True)
+    dcp.save(state, checkpoint_id=folder)
     with pytest.raises(CheckpointError, match="neither a tensor nor a plain value"):
         load_dcp(folder, model=layer)
     (folder / ".metadata").write_bytes(pickle.dumps(MakesDirectory(mark)))
@@ -330,7 +330,7 @@ def test_dcp_metadata_of_python_before_3_11_5_is_read(tmp_path: Path, monkeypatc
     kind = dcp.metadata._MEM_FORMAT_ENCODING
     monkeypatch.setattr(kind, "__reduce_ex__", lambda self, _: (getattr, (kind, self.name)))
     saved, loaded = torch.nn.Linear(2, 2), torch.nn.Linear(2, 2)
-    dcp.save({"model": saved.state_dict()}, checkpoint_id=tmp_path, no_dist=True)
+    dcp.save({"model": saved.state_dict()}, checkpoint_id=tmp_path)
     assert b"getattr" in (tmp_path / ".metadata").read_bytes()
     load_dcp(tmp_path, model=loaded)
     assert torch.equal(loaded.weight, saved.weight)
@@ -338,7 +338,7 @@ def test_dcp_metadata_of_python_before_3_11_5_is_read(tmp_path: Path, monkeypatc
 
 def test_damaged_and_foreign_dcp_checkpoints_are_refused(tmp_path: Path) -> None:
     layer = torch.nn.Linear(2, 2)
-    dcp.save({"model": layer.state_dict()}, checkpoint_id=tmp_path, no_dist=True)
+    dcp.save({"model": layer.state_dict()}, checkpoint_id=tmp_path)
     with pytest.raises(CheckpointError, match="bias"):
         load_dcp(tmp_path, model=torch.nn.Linear(2, 2, bias=False))
     (data,) = tmp_path.glob("*.distcp")
