@@ -105,6 +105,7 @@ def whole_state(net, optimizer):
 
 
 @pytest.mark.parametrize("large", [False, pytest.param(True, marks=pytest.mark.slow)])
+@pytest.mark.needs("torch>=2.7")  # Before, fully_shard does not run on CPUs.
 def test_sharded_models_and_plain_ones_read_each_others_checkpoints(folder, monkeypatch, large):
     def only_prefetched(file, name, first, array, read=TensorFile.read_elements):
         assert array.dtype == "uint8", f"{name} was not prefetched"

@@ -17,6 +17,7 @@ from hpc_dl.checkpoint.export.dcp import load_dcp
 from hpc_dl.cli import main
 
 pytestmark = [
+    pytest.mark.needs("torch>=2.7"),  # Before, fully_shard does not run on CPUs.
     pytest.mark.ranks(2),
     pytest.mark.ranks(1, 3, suite="slow"),
     pytest.mark.ranks(1, 2, 3, comm="horovod", suite="slow"),

@@ -79,6 +79,7 @@ def test_another_rate_is_refused_with_a_remedy_that_works(tmp_path, monkeypatch,
     assert train(tmp_path, 7, rate(0.5)) == [(0.5, 0)]
 
 
+@pytest.mark.filterwarnings("ignore:The epoch parameter")  # from SequentialLR in torch 2.6
 @pytest.mark.parametrize("change", [{"length": 16}, {"lr": 0.3, "weight_decay": 0.1}], ids=str)
 @pytest.mark.parametrize("name", SCHEDULES)
 def test_an_accepted_change_gives_the_rates_of_the_new_script(tmp_path, start_as, name, change):

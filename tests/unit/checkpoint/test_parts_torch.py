@@ -115,7 +115,7 @@ class Run:
 CASES = [(name, "cosine") for name in OPTIMIZERS] + [("sgd", name) for name in SCHEDULES]
 
 
-@pytest.mark.filterwarnings("ignore:The epoch parameter")  # from SequentialLR in torch 2.5
+@pytest.mark.filterwarnings("ignore:The epoch parameter")  # from SequentialLR in torch 2.6
 @pytest.mark.parametrize(("optimizer", "schedule"), CASES)
 def test_a_resumed_run_ends_as_the_undisturbed_one(optimizer: str, schedule: str) -> None:
     straight = Run(optimizer, schedule).go(11)

@@ -129,6 +129,7 @@ def compare(seed, **options):
         pytest.param(range(20), {"num_workers": 1, "timeout": 60}, marks=pytest.mark.slow),
     ],
 )
+@pytest.mark.filterwarnings("ignore:In future, it will be an error")  # default_collate, NumPy 2.1
 def test_the_batches_and_errors_are_those_of_torchs_loader(numbers, options):
     paths = Counter()
     for seed in numbers:
