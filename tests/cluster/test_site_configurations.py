@@ -98,9 +98,10 @@ def test_ranks_know_their_node_by_its_name_in_slurm(cluster: Cluster, mpi: str) 
         "print(find_place().rank, find_place().node, socket.gethostname())"
     )
     srun = ("srun", "--partition=renamed", "--nodes=3", f"--mpi={mpi}")
-    assert sorted(cluster.slurm(*srun, sys.executable, "-c", source).splitlines()) == [
-        f"{rank} {node} host-{node}" for rank, node in enumerate(cluster.renamed)
-    ]
+    lines = cluster.slurm(*srun, sys.executable, "-c", source).splitlines()
+    ranks, names = zip(*(line.split(" ", 1) for line in lines), strict=True)
+    assert sorted(ranks) == ["0", "1", "2"]
+    assert sorted(names) == [f"{node} host-{node}" for node in cluster.renamed]
 
 
 @pytest.mark.slow

@@ -82,7 +82,7 @@ def test_ddp_connects_in_the_order_of_the_topology(
 ) -> None:
     (tmp_path / "train.py").write_text(DDP)
     nodes = cluster.renamed[:2]
-    # With one task on each node, Slurm's default distribution would be cyclic, and by name.
+    # A batch job with only one task on each node would number them by name.
     job = ["--partition=renamed", "--nodes=2", f"--nodelist={','.join(nodes)}"]
     if start == "supervise":
         srun = f"srun --mpi={plugin} {sys.executable} train.py"

@@ -21,6 +21,7 @@ def main(name: str, port: str = "") -> None:
     from hpc_dl import world
     from hpc_dl.core.launcher_env import find_place
     from hpc_dl.core.signing import job_key
+    from hpc_dl.core.step_meeting import variables_after_meeting
     from hpc_dl.errors import LaunchError
 
     rank = find_place().rank
@@ -33,6 +34,7 @@ def main(name: str, port: str = "") -> None:
 
     # Rank 0 would find the port taken, and its launcher would end rank 1 before that has tried.
     if name == "second" and rank == 0 and (port or "MASTER_ADDR" in os.environ):
+        variables_after_meeting(find_place(), os.environ)  # Under srun, rank 1 waits for this.
         while not Path("second.1").exists():
             time.sleep(0.1)
     try:

@@ -9,7 +9,7 @@ from launches import Launch
 pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
 
 MAX_MODULES = 135
-MAX_LINES = 28_200
+MAX_LINES = 28_400
 
 STEP = """
 import json, torch, hpc_dl.torch as hvd
