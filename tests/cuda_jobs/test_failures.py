@@ -294,6 +294,18 @@ def test_an_elastic_job_survives_a_network_error_that_kills_no_rank(launch):
 
 
 @SLOW
+def test_an_elastic_job_survives_a_stuck_link_that_reports_no_error(launch):
+    short_timeout = """
+from datetime import timedelta
+from hpc_dl.comm.torch import communicator
+communicator.collective_timeout = lambda environ: timedelta(seconds=10)
+"""
+    output = launch(short_timeout + ELASTIC_TRAINING, "--elastic=1:3", "--timeout=250", ranks=3)
+    assert output.count("reported a network error") == 1
+    assert output.count(f"weights {[-15.0] * 4} on 2 ranks") == 2
+
+
+@SLOW
 def test_a_network_error_that_lasts_ends_an_elastic_job(launch):
     every_group = """
 synchronize = fault_tolerant.RecoverableCollectives.synchronize
