@@ -222,8 +222,8 @@ def explain_failure(
         # The rank that times out is one that waits, so it is not to blame.
         return Failure(
             HANG,
-            "a collective timed out in NCCL; if a rank was only busy, raise the timeout of "
-            "init_process_group(), or leave it out and use --hang-timeout",
+            "a collective timed out in NCCL; if a rank was only busy, call hvd.barrier() after its "
+            "long work, or use --hang-timeout without a timeout= in init_process_group()",
         )
     where = ("" if rank is None else f" on rank {rank}") + (f" ({node})" if node else "")
     return Failure(DEVICE_ERROR, f"device error{where}: {found[0].strip()[:300]}", node, rank)
