@@ -21,6 +21,8 @@ _CHUNK = 1 << 16
 _MAX_PIPES = 2
 #: The kernel's limit on the path of a Unix socket is 108 bytes.
 _LONGEST_PATH = 100
+#: Pythons that were built against an old glibc, as many of conda's are, lack Linux's constant.
+_F_GETPIPE_SZ = getattr(fcntl, "F_GETPIPE_SZ", 1032)
 
 
 @dataclass
@@ -159,7 +161,7 @@ class RankConnections:
         for pipe in list(self._outputs):
             # A process that escaped the launcher may write forever. The job's own remaining output
             # is at most one pipe buffer.
-            limit = fcntl.fcntl(pipe, fcntl.F_GETPIPE_SZ)
+            limit = fcntl.fcntl(pipe, _F_GETPIPE_SZ)
             while limit > 0 and (count := self._read_output(pipe)):
                 limit -= count
             if pipe in self._outputs:

@@ -20,6 +20,8 @@ SECRET = "HPC_DL_STAGING_SECRET"
 TIMEOUT = "HPC_DL_STAGING_TIMEOUT"
 #: Seconds allowed for connecting, and again for the handshake.
 HANDSHAKE_TIMEOUT = 20.0
+#: Pythons that were built against an old glibc, as many of conda's are, lack Linux's constant.
+_TCP_USER_TIMEOUT = getattr(socket, "TCP_USER_TIMEOUT", 18)
 
 
 def extended_timeout(seconds: float) -> float:
@@ -83,7 +85,7 @@ class Connection:
         self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         for option in (socket.TCP_KEEPIDLE, socket.TCP_KEEPINTVL):
             self.socket.setsockopt(socket.IPPROTO_TCP, option, max(1, int(seconds / 4)))
-        self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(seconds * 1000))
+        self.socket.setsockopt(socket.IPPROTO_TCP, _TCP_USER_TIMEOUT, int(seconds * 1000))
 
     def interrupt(self) -> None:
         """Shut down the connection, which wakes the threads that are blocked on it."""
