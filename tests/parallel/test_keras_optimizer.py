@@ -455,6 +455,7 @@ def test_the_guard_speaks_from_inside_a_graph(rows):
         net.fit(x, y, batch_size=6, verbose=0)
 
 
+@pytest.mark.needs("keras>=3.16")  # Keras 3.10 cannot create a ModelParallel on TensorFlow.
 def test_a_model_that_keras_divides_is_refused():
     mesh = keras.distribution.DeviceMesh((1,), ("model",), ["cpu:0"])
     layouts = keras.distribution.LayoutMap(mesh)

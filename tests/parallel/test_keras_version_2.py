@@ -354,7 +354,9 @@ def test_adapted_layers_are_broadcast_and_restored(folder):
     layers = tf_keras.layers
     words, bins = layers.IntegerLookup(), layers.Discretization(num_bins=2)
     scale = layers.Normalization(axis=None)
-    for layer in (words, bins, scale):
+    # Only the order differs, because a vocabulary with entries that the root lacks is refused.
+    words.adapt(np.array([1, 1, 2, 4] + [4, 4] * hvd.rank()))
+    for layer in (bins, scale):
         layer.adapt(np.array([1, 1, 2, 4]) + 10 * hvd.rank())
     x = tf_keras.Input((), dtype="int64")
     net = tf_keras.Model(x, [words(x), bins(x), scale(x)])
