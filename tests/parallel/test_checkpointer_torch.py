@@ -136,6 +136,7 @@ def gloo(folder):
     store = dist.FileStore(str(folder / "store"), hvd.size())
     dist.init_process_group("gloo", store=store, rank=hvd.rank(), world_size=hvd.size())
     yield
+    dist.barrier()  # torch 2.6 can deadlock if the group ends while Gloo frees a tensor.
     dist.destroy_process_group()
 
 

@@ -313,6 +313,7 @@ def test_each_pass_leaves_the_gradients_of_ddp(sparse, tmp_path):
         for p, expected in zip(ours.parameters(), ddp.parameters(), strict=True):
             torch.testing.assert_close(p.grad.to_dense(), expected.grad.to_dense())
     if creates_group:
+        dist.barrier()  # torch 2.6 can deadlock if the group ends while Gloo frees a tensor.
         dist.destroy_process_group()
 
 
