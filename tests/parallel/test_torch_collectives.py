@@ -18,6 +18,9 @@ pytestmark = [
     pytest.mark.ranks(2, comm="horovod", device=("mock", "gpu"), suite="slow"),
     pytest.mark.ranks(2, device="sim", suite="system"),
     pytest.mark.ranks(2, device=("mock", "gpu"), suite="slow"),
+    # Plain `python train.py` on a machine with a GPU.
+    pytest.mark.ranks(1, comm="serial", device="sim", suite="system"),
+    pytest.mark.ranks(1, comm="serial", device=("mock", "gpu"), suite="slow"),
 ]
 
 FLOATS = [torch.float16, torch.bfloat16, torch.float32, torch.float64]
