@@ -13,7 +13,8 @@ import pytest
 
 @pytest.fixture(autouse=True)
 def _exclusive_gpus(monkeypatch):
-    monkeypatch.setenv("MOCK_GPU_EXCLUSIVE", "1")
+    if os.environ.get("MOCK_GPU_COUNT") != "1":  # as in `make test-gpu` on a single mock GPU
+        monkeypatch.setenv("MOCK_GPU_EXCLUSIVE", "1")
 
 
 @pytest.fixture
