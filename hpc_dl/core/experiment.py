@@ -33,6 +33,8 @@ POSITIONAL = "positional"
 ARRAY_INDEX = "SLURM_ARRAY_TASK_ID"
 MODEL = "model"
 FIT = "fit"
+#: Accepts that a run trains on after it has left its loop over epochs early.
+BREAK = "break"
 #: The difference between a run and its copy, which must not share a checkpoint directory.
 RUN = "run"
 #: A difference that an old checkpoint reveals only by the digest of its whole command.
@@ -306,7 +308,7 @@ def _matches(name: str, pattern: str) -> bool:
 
 def unknown_patterns(may_change: Iterable[str], saved: Experiment, this: Process) -> list[str]:
     """Return the patterns that match no setting of a checkpoint or of a start."""
-    names = [SCRIPT, MODEL, FIT, ARRAY_INDEX, *saved.settings, *saved.files]
+    names = [SCRIPT, MODEL, FIT, BREAK, ARRAY_INDEX, *saved.settings, *saved.files]
     names += [*this.settings, *this.files]
     return [x for x in may_change if not any(_matches(name, x) for name in names)]
 

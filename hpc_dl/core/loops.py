@@ -1,7 +1,7 @@
 """The training loops of a script: which of its tracked loaders and samplers a step belongs to."""
 
 import weakref
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from numbers import Integral
 from typing import Any
 
@@ -26,6 +26,12 @@ class Loops:
         """Those of the earlier loops of this epoch."""
         self.refusal = ""
         """Why this start may not train on what it has restored, or ""."""
+        self.is_unfinished = False
+        """Whether the last step belongs to a ``loader.epochs()`` that has not run out."""
+        self.is_over = False
+        """Whether the restored run has ended with a ``break``, so that no epoch remains."""
+        self.on_end: weakref.WeakMethod[Callable[[], None]] | None = None
+        """Saves when the ``loader.epochs()`` of the last step has run out."""
 
     def track(self, loaders: Iterable[Any], samplers: Iterable[Any] = ()) -> None:
         """Follow further instances of ``hvd.DataLoader`` and ``ShardedSampler``."""
@@ -46,6 +52,7 @@ class Loops:
         calls.count += 1  # A step is collective, although most do not communicate.
         for loader in self._loaders:
             loader._passes.settle()
+        self.is_unfinished = bool(self.counting_epochs())
         running = self._running()
         if running:
             if running.isdisjoint(self._stepped):
@@ -73,6 +80,14 @@ class Loops:
         """
         if self.refusal:
             raise CheckpointError(self.refusal)
+
+    def end_training(self) -> None:
+        """Report that a ``loader.epochs()`` has run out. Collective if it has taken steps."""
+        # It may be an evaluation within the training loop, even on a single rank.
+        if self.is_unfinished and not (self.counting_epochs() or self._running()):
+            self.is_unfinished = False
+            if self.on_end is not None and (save := self.on_end()) is not None:
+                save()
 
     def begin_epoch(self) -> None:
         """Number the passes anew, so that a resumed run can recognize one that has ended."""

@@ -2,13 +2,14 @@
 
 import logging
 import sys
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Protocol, runtime_checkable
 
 from hpc_dl.checkpoint.format.containers import like
 from hpc_dl.checkpoint.format.reader import WantedBox, full_boxes, matching_boxes, restored
 from hpc_dl.core.compiled_names import renamed_like
+from hpc_dl.core.experiment import how_to_accept
 from hpc_dl.core.text import shortened
 from hpc_dl.errors import CheckpointError
 
@@ -205,14 +206,35 @@ class NamedParts:
         Raises:
             CheckpointError: The checkpoint has different parts, or one of them does not match.
         """
+        if missing := [key for key in self.parts if key not in state]:
+            name = f"{self.name}/{missing[0]}".removeprefix("/")
+            raise CheckpointError(
+                f"{self.name or 'the checkpoint'} has no {missing[0]!r} (it has "
+                f"{_shortened(list(state))}); create the same objects as in the run that saved it, "
+                "or start a new run in another directory. To resume with the initial state of a "
+                f"new object, {how_to_accept([name])}"
+            )
         check_names(self.name or "the checkpoint", state, self.parts)
         for key, part in self._in_load_order():
             part.load(state[key] if reads_parts(part) else restored(state[key]))
 
+    def leave_out_new(self, state: Mapping[str, Any], accepts: Callable[[str], bool]) -> list[str]:
+        """Remove the parts that a state lacks if ``accepts(path)``, and return their paths."""
+        paths = []
+        for key, part in list(self.parts.items()):
+            path = f"{self.name}/{key}".removeprefix("/")
+            if key not in state and accepts(path):
+                del self.parts[key]
+                paths.append(path)
+            elif isinstance(part, NamedParts) and isinstance(state.get(key), Mapping):
+                paths += part.leave_out_new(state[key], accepts)
+        return paths
+
     def boxes_to_load(self, state: Mapping[str, Any]) -> Iterator[WantedBox]:
         """Yield the boxes that `load` is going to read."""
         for key, part in self._in_load_order():
-            yield from boxes_to_load(part, state.get(key))
+            if key in state:
+                yield from boxes_to_load(part, state[key])
 
     def rank_state(self) -> dict[str, Any] | None:
         states = {key: part.rank_state() for key, part in self.parts.items()}

@@ -137,7 +137,7 @@ class Module(LibraryPart):
 
     def state(self) -> dict[str, Any]:
         """Return the tensors by name; tied tensors appear under each of their names."""
-        module = self._plain()
+        module = self.plain()
         state: dict[str, Any] = uncompiled_keys(module.state_dict())
         if (base := FrozenBase.of(module)) is not None:
             for name, p in self.named_parameters():
@@ -159,21 +159,21 @@ class Module(LibraryPart):
 
     def boxes_to_load(self, state: Mapping[str, Any]) -> Iterator[WantedBox]:
         """Yield the boxes that `load` is going to read."""
-        module = self._plain()
+        module = self.plain()
         own = as_shards(self.name, uncompiled_keys(module.state_dict()))
         return matching_boxes(unstack(state, _worker_of(module.parameters())), own)
 
     def named_parameters(self) -> Iterator[tuple[str, torch.nn.Parameter]]:
         """Yield the parameters with their names in the state."""
-        return ((uncompiled_name(name), p) for name, p in self._plain().named_parameters())
+        return ((uncompiled_name(name), p) for name, p in self.plain().named_parameters())
 
     def named_buffers(self) -> Iterator[tuple[str, torch.Tensor]]:
         """Yield the buffers with their names in the module."""
-        return self._plain().named_buffers()
+        return self.plain().named_buffers()
 
     def names(self) -> Collection[str]:
         """Return the names of the tensors that this rank has."""
-        return {*map(uncompiled_name, self._plain().state_dict()), BASE}
+        return {*map(uncompiled_name, self.plain().state_dict()), BASE}
 
     def load(self, state: Mapping[str, Any]) -> None:
         """Copy the saved tensors into the module in place.
@@ -181,7 +181,7 @@ class Module(LibraryPart):
         Raises:
             CheckpointError: The state belongs to a different model.
         """
-        module = self._plain()
+        module = self.plain()
         state = unstack(dict(uncompiled_keys(state)), _worker_of(module.parameters()))
         state = rebuild_wrappers(self.name, state)
         actual = module.state_dict()
@@ -213,7 +213,7 @@ class Module(LibraryPart):
 
     def _check_base(self, state: Mapping[str, Any], own: Mapping[str, Any]) -> Collection[str]:
         """Check that a state belongs to the module's `FrozenBase`, and return the frozen names."""
-        base = FrozenBase.of(self._plain())
+        base = FrozenBase.of(self.plain())
         if base is None:
             if BASE in state:
                 raise CheckpointError(
@@ -234,7 +234,8 @@ class Module(LibraryPart):
             )
         return base.names
 
-    def _plain(self) -> torch.nn.Module:
+    def plain(self) -> torch.nn.Module:
+        """Return the module without the wrappers of DDP and ``torch.compile``."""
         module: torch.nn.Module = uncompiled(self.thing)
         while isinstance(module, DataParallel | DistributedDataParallel):
             module = uncompiled(module.module)

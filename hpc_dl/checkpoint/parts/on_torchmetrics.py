@@ -33,7 +33,7 @@ class ModuleWithMetrics(Module):
 
     def _metrics(self) -> dict[str, Metric]:
         found = {}
-        for name, module in self._plain().named_modules():
+        for name, module in self.plain().named_modules():
             if isinstance(module, MetricCollection):
                 module.values(copy_state=False)  # It updates only one member of a compute group.
             elif isinstance(module, Metric):

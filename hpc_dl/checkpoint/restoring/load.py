@@ -50,7 +50,8 @@ def load(
     Args:
         run: A run directory, the directory of a ``Checkpointer``, or a single checkpoint.
         name: Load the checkpoint that ``save(name=...)`` has written.
-        step: Load the checkpoint of this step. By default, it is the newest one without a name.
+        step: Load the checkpoint of this step. By default, it is the newest one without a name,
+            or ``end-of-training`` if that has followed it.
         **things: The objects to load, with the names under which the run has tracked them.
 
     Returns:

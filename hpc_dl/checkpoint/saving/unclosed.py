@@ -1,6 +1,7 @@
 """Complete the saves of a script that ends normally without closing its ``Checkpointer``.
 
-The worker and ``hvd.shutdown()`` call `finish_all`. An exit handler serves all other scripts.
+The worker and ``hvd.shutdown()`` call `finish_all`. An exit handler serves all other scripts. None
+of them knows that the state is still that of the last step, so they save it only as a result.
 """
 
 import atexit

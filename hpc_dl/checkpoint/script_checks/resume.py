@@ -25,6 +25,16 @@ class Resume(NamedTuple):
         """Whether this start may not save, so that it cannot spoil the run."""
         return self.decision.start == Start.REFUSED
 
+    @property
+    def may_gain_state(self) -> bool:
+        """Whether the script has changed, by an accepted change or before a restart."""
+        start = self.decision.start
+        return start is Start.ACCEPTED or (start is Start.RESTART and bool(self.decision.changes))
+
+    def may_be_new(self, name: str) -> bool:
+        """Return whether a tracked object that the checkpoint lacks may keep its initial state."""
+        return self.may_gain_state or self.decision.accepts(name)
+
     def accepts_loss(self, name: str) -> bool:
         """Return whether the user accepts an inexact resume. A wildcard does not suffice."""
         return self.only_reads or self.is_elastic or name in self.decision.may_change

@@ -18,10 +18,10 @@ from hpc_dl.errors import CheckpointError
 from hpc_dl.health.instrumentation import observed
 from hpc_dl.world import current, is_initialized
 
-#: Ends an error that comes after a save, whose checkpoint cannot load an additional object.
+#: Ends an error that comes after a save, whose checkpoint lacks the state of an additional object.
 NEW_DIRECTORY = (
     "Earlier checkpoints lack it, so use a new directory; hpc_dl.checkpoint.load() can give that "
-    "run their weights"
+    "run their weights. To continue here with its initial state, accept the change of the script"
 )
 
 

@@ -271,6 +271,7 @@ class TrackedObjects:
         size: int,
         elsewhere: Mapping[str, Collection[str]] = MappingProxyType({}),
         rank_states: Sequence[Any] | None = None,
+        may_be_new: Callable[[str], bool] | None = None,
     ) -> None:
         """Load saved states. Only the first needs to include the replicated state.
 
@@ -280,9 +281,13 @@ class TrackedObjects:
             size: The world size.
             elsewhere: By object, the names in the first state that only some ranks know.
             rank_states: The per-rank states of all ranks, if ``states`` has only the first.
+            may_be_new: Tells by its path whether an object that was not saved keeps its state.
         """
         own = [state.pop(OF_RANK) for state in states]
         part = self._part()
+        new = [] if may_be_new is None else part.leave_out_new(states[0], may_be_new)
+        if new and (not is_initialized() or current().comm.rank == 0):
+            log.warning("the checkpoint lacks %s, so the initial state is kept", shortened(new))
         if rank_states is None:
             if len(own) != size:
                 _share_first_state(part, own)

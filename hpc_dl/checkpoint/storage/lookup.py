@@ -3,11 +3,14 @@
 from collections.abc import Callable
 from pathlib import Path
 
+from hpc_dl.checkpoint.format.manifest import FOLLOWS_KEY
 from hpc_dl.checkpoint.store import MANIFEST, NAMED, Contents, Entry, Store
 from hpc_dl.errors import CheckpointError, OptionError
 
 #: The name of the checkpoint with the weights that Keras' ``fit`` swaps in after its last step.
 END_OF_FIT = "end-of-fit"
+#: The name of the checkpoint with a script's final state, if that may not be the state of a step.
+END_OF_TRAINING = "end-of-training"
 
 
 def checkpoint_directory(path: Path) -> Path:
@@ -67,10 +70,17 @@ def _matching(
     if wanted is not None:
         return [entry for entry in found.complete if wanted in (entry.step, entry.name)]
     matching = [entry for entry in found.complete if entry.name is None or is_single]
-    if for_weights and matching:
-        result = END_OF_FIT, matching[0].step
-        return [x for x in found.complete if (x.name, x.step) == result] + matching
-    return matching
+    if not for_weights or is_single:
+        return matching
+    newest = next(iter(matching), None)
+    return [entry for entry in found.complete if _is_result(entry, newest)] + matching
+
+
+def _is_result(entry: Entry, newest: Entry | None) -> bool:
+    """Return whether a training has ended with a named checkpoint, after its ``newest`` step."""
+    if entry.name == END_OF_TRAINING:
+        return newest is None or entry.manifest.facts.get(FOLLOWS_KEY, 0) >= newest.attempt
+    return entry.name == END_OF_FIT and newest is not None and entry.step == newest.step
 
 
 def step_of_name(root: Path, name: str) -> int | None:
@@ -89,7 +99,7 @@ def find_checkpoint(
         path: A run directory, a checkpoint directory or a checkpoint.
         wanted: A step, a name, or None for the checkpoint that a job would resume from.
         warn: Is told if the newest one that matches has diverged.
-        for_weights: By default, prefer the weights with which Keras' ``fit`` has ended.
+        for_weights: By default, prefer the weights with which the training has ended.
 
     Raises:
         OptionError: None matches. The message lists the steps and names that exist.

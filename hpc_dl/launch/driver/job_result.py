@@ -146,6 +146,9 @@ def _root_cause(job: JobObservations) -> JobResult:
     resumable = [report for report in job.exit_reports.values() if report.resumable]
     if done and resumable:  # Even if ranks were killed after they had saved.
         return JobResult(os.EX_TEMPFAIL, resumable[0].summary, interrupted=True)
+    if job.crash is not None and job.crash[1] == os.EX_TEMPFAIL:  # It has abandoned an epoch.
+        message = resumable[0].summary if resumable else "run the same command again to resume"
+        return JobResult(os.EX_TEMPFAIL, message, interrupted=True)
     if job.timeout is not None:
         message = (
             f"the job was still running after {job.timeout:g} s and was terminated; the lines "

@@ -37,6 +37,7 @@ NORMAL_ENDS = {
 FAILURES = {
     "exception without close": "train()\nraise ValueError",
     "exit code without close": "train()\nsys.exit(1)",
+    "SystemExit without close": "train()\nraise SystemExit('failed')",
     "close in finally": "try:\n    train()\n    raise ValueError\nfinally:\n    checkpoint.close()",
 }
 WORKER = ["-m", "hpc_dl.launch.worker"]
@@ -61,7 +62,11 @@ CASES = [*((name, []) for name in NORMAL_ENDS), ("no close", WORKER), ("no close
 @pytest.mark.parametrize(("name", "starter"), CASES)
 def test_a_normal_end_saves_once(tmp_path, name, starter):
     done, steps = run(tmp_path, NORMAL_ENDS[name], starter=starter)
-    assert (done.returncode, steps) == (0, [3]), done.stderr
+    results = steps_of(Store(tmp_path / "checkpoints").named("end-of-training").root)
+    # Without a save or a block, nothing tells that the final state is that of the last step.
+    is_of_step = name in ("exit in the block", "save without close")
+    assert done.returncode == 0, done.stderr
+    assert (steps, results) == (([3], []) if is_of_step else ([], [3]))
 
 
 @pytest.mark.parametrize(("name", "starter"), CASES)
