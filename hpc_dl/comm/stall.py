@@ -25,6 +25,8 @@ log = logging.getLogger("hpc_dl.comm")
 
 #: A collective is reported after this many seconds, and again each time its wait has doubled.
 WARN_SECONDS = 60.0
+#: The kind of call in which ranks wait for the script's own work, however long that takes.
+UNLIMITED_CALL = "rank_zero_first"
 
 CAUSES = (
     "Usual causes: a collective inside `if rank() == 0`, ranks with different numbers of "
@@ -174,7 +176,7 @@ class StallWatchdog:
             return
         if ranks := self._missing_ranks(waited):
             self.on_missing_ranks(missing_ranks_message(ranks, self.rank, self.describe_call()))
-        if getattr(self.agreeing_on, "what", "") in self.unlimited_calls:
+        if getattr(self.agreeing_on, "what", "") in (UNLIMITED_CALL, *self.unlimited_calls):
             return
         if self.warn_seconds > 0 and last.next_warning <= waited:
             last.next_warning = 2 * waited

@@ -1,8 +1,9 @@
 """The samplers of this process, for the packages that do not import ``hpc_dl.data``."""
 
+import itertools
 import weakref
 from collections import Counter
-from typing import NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol
 
 
 class SamplerUse(NamedTuple):
@@ -18,6 +19,7 @@ class SamplerUse(NamedTuple):
     is_managed: bool
     """Whether the script has saved the position, or has skipped to one."""
     has_uneven_steps: bool
+    is_shuffled: bool = False
 
 
 class Sampler(Protocol):
@@ -34,6 +36,19 @@ class Sampler(Protocol):
     def _use(self) -> SamplerUse: ...
 
 
+class OrderState(Protocol):
+    """The random state of a prepared loader, which checkpoints save with the global generators."""
+
+    def read(self) -> Any:
+        """Return the state."""
+
+    def write(self, state: Any) -> None:
+        """Set the state in place."""
+
+    def seeded(self, seed: int) -> Any:
+        """Return the state for a rank that the saved run did not have."""
+
+
 #: The number of calls of ``optimizer.count_samples``, which take the place of ``sampler.weight``.
 sample_counts = 0
 #: A hash of the seed and the number of the batch in hand, and its epoch; see `note_batch`.
@@ -43,6 +58,8 @@ _step = 0
 #: The loaders of each kind that have been created since.
 _created = Counter[object]()
 _samplers = weakref.WeakValueDictionary[int, Sampler]()
+_order_states = weakref.WeakValueDictionary[tuple[str, int], OrderState]()
+_order_numbers = itertools.count()
 
 
 def note_sample_count() -> None:
@@ -80,6 +97,24 @@ def number_loader(kind: object) -> tuple[int, int]:
 def register_sampler(sampler: Sampler) -> None:
     """Remember a sampler for as long as it exists."""
     _samplers[id(sampler)] = sampler
+
+
+def register_order_state(kind: str, state: OrderState) -> None:
+    """Have checkpoints include a loader's state for as long as it exists."""
+    _order_states[kind, next(_order_numbers)] = state
+
+
+def order_states() -> dict[str, OrderState]:
+    """Return the registered states, by names that are the same in a resumed run.
+
+    Those of a kind are numbered from the newest, because earlier trials may have left some.
+    """
+    found = {}
+    counts = Counter[str]()
+    for (kind, _), state in reversed(list(_order_states.items())):
+        found[f"{kind}.{counts[kind]}"] = state
+        counts[kind] += 1
+    return found
 
 
 def live_samplers() -> list[tuple[Sampler, SamplerUse]]:

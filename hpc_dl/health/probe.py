@@ -15,8 +15,8 @@ import socket
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterable
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
 from types import FrameType
 from typing import Any
 
@@ -55,6 +55,7 @@ is_active = False
 threads_spin = False
 
 _events = 0
+_is_exempt = False
 #: The fewest ticks for which a script stands still before its GPU is queried.
 _MIN_STILL_TICKS = 3
 
@@ -69,6 +70,17 @@ def progress() -> None:
     """
     global _events
     _events += 1
+
+
+@contextmanager
+def without_timeouts() -> Iterator[None]:
+    """Report `progress` throughout a block, whatever the rank does in it."""
+    global _is_exempt
+    _is_exempt = True
+    try:
+        yield
+    finally:
+        _is_exempt = False
 
 
 def user_line() -> str:
@@ -206,6 +218,8 @@ class Probe:
 
     def _sample(self) -> dict[str, Any]:
         self._ticks += 1
+        if _is_exempt:
+            progress()
         if observed.has_unsampled_step:
             observed.has_unsampled_step = False
             observed.other_steps += 1

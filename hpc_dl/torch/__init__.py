@@ -4,10 +4,9 @@ A typical script starts like this::
 
     import hpc_dl.torch as hvd
 
-    hvd.init()
-    model.to(hvd.device())
-    optimizer = hvd.DistributedOptimizer(optimizer, model.named_parameters())
-    hvd.broadcast_parameters(model.state_dict(), root_rank=0)
+    model, optimizer, loader = hvd.prepare(model, optimizer, loader)
+    for x, y in loader:
+        loss = hvd.batch_mean(F.cross_entropy(model(x), y))
 """
 
 from typing import TYPE_CHECKING
@@ -104,7 +103,10 @@ if TYPE_CHECKING:
     from hpc_dl.torch.parallel import parallelize
     from hpc_dl.torch.pipelining import pipeline
     from hpc_dl.torch.prediction import predict
+    from hpc_dl.torch.preparing.prepare import prepare
+    from hpc_dl.torch.rank_order import rank_zero_first
     from hpc_dl.torch.sync_batch_norm import SyncBatchNorm
+    from hpc_dl.torch.whole_batch import batch_mean, batch_sum
     from hpc_dl.world.process_mesh import Mesh, mesh
     from hpc_dl.world.timeline import start_timeline, stop_timeline
 else:
@@ -118,7 +120,10 @@ else:
             "hpc_dl.torch.parallel": ["parallelize"],
             "hpc_dl.torch.pipelining": ["pipeline"],
             "hpc_dl.torch.prediction": ["predict"],
+            "hpc_dl.torch.preparing.prepare": ["prepare"],
+            "hpc_dl.torch.rank_order": ["rank_zero_first"],
             "hpc_dl.torch.sync_batch_norm": ["SyncBatchNorm"],
+            "hpc_dl.torch.whole_batch": ["batch_mean", "batch_sum"],
             "hpc_dl.world.process_mesh": ["Mesh", "mesh"],
             "hpc_dl.world.timeline": ["start_timeline", "stop_timeline"],
         },
@@ -155,6 +160,8 @@ __all__ = [
     "alltoall",
     "alltoall_async",
     "barrier",
+    "batch_mean",
+    "batch_sum",
     "broadcast",
     "broadcast_",
     "broadcast_async",
@@ -199,7 +206,9 @@ __all__ = [
     "pipeline",
     "poll",
     "predict",
+    "prepare",
     "rank",
+    "rank_zero_first",
     "reducescatter",
     "reducescatter_async",
     "remove_process_set",

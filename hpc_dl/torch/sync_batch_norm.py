@@ -15,6 +15,7 @@ from torch.nn.modules.batchnorm import _BatchNorm
 
 from hpc_dl.comm import Op
 from hpc_dl.core.dynamo import inlined
+from hpc_dl.core.shares import in_hand
 from hpc_dl.torch.batch_statistics import moments_on_cpu
 from hpc_dl.torch.collectives import allreduce, allreduce_
 from hpc_dl.torch.patches import constant_when_compiled
@@ -41,7 +42,7 @@ class SyncBatchNorm(_BatchNorm):
     The layer has the same parameters and buffers as ``torch.nn.BatchNorm*d``, and behaves like it
     in evaluation mode and on a single rank. The input has shape ``(N, C, ...)``. All dimensions but
     ``C`` may differ between ranks, and a batch may be empty. Ranks that have called ``join()``
-    contribute no samples.
+    contribute no samples, and nor does the filler that a loader gives to a rank without one.
 
     The layer makes one all-reduce in forward and one in backward. On CPUs, forward makes a second
     one if a mean is so large that the first has lost digits of the variance. On an accelerator the
@@ -95,8 +96,18 @@ class SyncBatchNorm(_BatchNorm):
         self._check_input_dim(input)
         use_batch = self.training or self.running_mean is None
         if not use_batch or not is_initialized() or self.process_set.size() == 1:
-            return super().forward(input)
+            return _BatchNorm.forward(self, input)
+        # An open validation iterator does not hide the share of a training batch.
+        if in_hand.is_whole and not (in_hand.is_divided and torch.is_grad_enabled()):
+            return _BatchNorm.forward(self, input)
         self._check_channels_and_dtype(input)
+        if in_hand.is_filler:
+            # Any finite output will do. The empty batch takes part in both all-reduces.
+            output = torch.nn.functional.layer_norm(input.detach(), input.shape[1:])
+            return (output + self._forward_on_ranks(input[:0]).sum()).to(input.dtype)
+        return self._forward_on_ranks(input)
+
+    def _forward_on_ranks(self, input: Tensor) -> Tensor:
         if input.is_cpu and not is_dynamo_compiling():
             return self._forward_on_cpu(input)
         if input.is_cpu or has_float64(input.device):
@@ -188,6 +199,13 @@ class SyncBatchNorm(_BatchNorm):
         for name, child in module.named_children():
             setattr(module, name, cls.convert_sync_batchnorm(child, process_set))
         return module
+
+
+def restore_synchronized(kind: type[_BatchNorm]) -> SyncBatchNorm:
+    """Create an empty layer that ``prepare`` has synchronized. Pickled models name this function."""
+    from hpc_dl.torch.preparing.batch_norms import synchronized_class
+
+    return object.__new__(synchronized_class(kind))
 
 
 def _differentiable_moments(x: Tensor, group: ProcessSet) -> Moments:

@@ -5,6 +5,7 @@ from dataclasses import replace
 from itertools import accumulate
 from typing import TypeVar
 
+from hpc_dl.core.shares import Share
 from hpc_dl.data.sampling.batch_split import Division
 from hpc_dl.data.sampling.blocks import BlockOrder
 from hpc_dl.data.sampling.order import Order, Remainder
@@ -67,6 +68,27 @@ class SamplerControl:
         """Whether the batches are formed by the costs of their samples."""
         return self.sampler._costs is not None
 
+    @property
+    def share(self) -> Share:
+        """This rank's share of the batch that `count` has just yielded."""
+        sampler = self.sampler
+        samples = sampler._step_samples
+        split: object = samples if samples % sampler.size else None
+        if self.has_costs or sampler._balance is not None:
+            split = id(sampler)
+        return Share(sampler._weight, split, has_fillers=samples < sampler.size)
+
+    @property
+    def checks_global_batch(self) -> bool:
+        """Whether the loader has to refuse unequal shares that the sampler does not check."""
+        sampler = self.sampler
+        is_checked = self.has_costs or sampler._balance is not None
+        return sampler._global_batch and sampler._checks_weight and not is_checked
+
+    def note_weighted(self) -> None:
+        """Record that the script accounts for the shares without ``sampler.weight``."""
+        self.sampler._may_ignore_weight = False
+
     def count(self, batches: Iterable[T]) -> Generator[T]:
         """Run the loop of ``sampler.count``, without its message about a restored epoch."""
         return self.sampler._count(batches, explains=False)
@@ -76,7 +98,10 @@ class SamplerControl:
         if drop_last and self.division.has_budget:
             raise OptionError("drop_last=True does not apply to the batches of a budget; omit it")
         remainder = "drop" if drop_last else remainder
-        self.sampler._division = replace(self.division, remainder=remainder, drops_last=drop_last)
+        fills = self.sampler._global_batch and remainder is None
+        self.sampler._division = replace(
+            self.division, remainder=remainder, drops_last=drop_last, fills=fills
+        )
         self.sampler._set_spreading(True)
         self.sampler._has_loader = True
 

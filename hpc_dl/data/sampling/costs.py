@@ -285,6 +285,8 @@ class DealtEpoch:
         for samples, own in self.steps(first):
             if len(own):
                 yield own.copy()
+            elif division.fills:
+                yield self.order[-1:].copy()
             elif self.dealer.budget is not None:
                 # Loaders cannot collate an empty batch, and the other ranks need this one's step.
                 if division.rank == samples:

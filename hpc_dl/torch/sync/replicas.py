@@ -28,6 +28,7 @@ from hpc_dl.comm.protocol import Array, stays_alone
 from hpc_dl.comm.small_collectives import differs_across_ranks, max_over_ranks
 from hpc_dl.core.arrays import borrowed_view
 from hpc_dl.core.dynamo import inlined
+from hpc_dl.errors import UnsupportedError
 from hpc_dl.sync.replica_guard import check_replicas
 from hpc_dl.torch.parameters import DescribedName, NamedParameters
 from hpc_dl.torch.sync.patches import observe_normalization_layers
@@ -180,6 +181,7 @@ class Replicas:
 
         Raises:
             ReplicaDivergenceError: On all ranks, if an unwrapped optimizer has made them differ.
+            UnsupportedError: torch's ``SyncBatchNorm`` trains without a process group.
         """
         group = self._process_set.group()
         owners = {
@@ -197,6 +199,8 @@ class Replicas:
             trained = _on_all_ranks(group.comm, trained)
             layers = _on_all_ranks(group.comm, layers)
 
+        if group.comm.size > 1:
+            _refuse_local_sync_batch_norms(layers.values())
         if layers and (self._statistics is None or not self._statistics.is_current):
             from hpc_dl.torch.sync.statistics import SharedStatistics
 
@@ -229,6 +233,18 @@ class Replicas:
         if self._statistics is not None and (self._is_due or not only_new):
             self._is_due = False
             self._statistics.share()
+
+
+def _refuse_local_sync_batch_norms(layers: Iterable[_NormBase]) -> None:
+    """Raise if torch's layer trains, which without a process group silently stays local."""
+    if torch.distributed.is_available() and torch.distributed.is_initialized():
+        return
+    if any(type(layer) is torch.nn.SyncBatchNorm and layer.training for layer in layers):
+        raise UnsupportedError(
+            "torch.nn.SyncBatchNorm has normalized only this rank's samples, because "
+            "torch.distributed has no process group. Pass the model to hvd.prepare(), or convert "
+            "it with hvd.SyncBatchNorm.convert_sync_batchnorm(model)"
+        )
 
 
 def _trained_without_wrapper(owned: Mapping[int, object]) -> dict[str, tuple[str, torch.Tensor]]:

@@ -394,11 +394,15 @@ def compare_ranks(case):
     for batches, items in expected:
         found = []
         for step in zip(*ranks, strict=True):
-            found.append(joined(step))
+            weights = [loader.sampler.weight for loader in ranks]
+            found.append(joined(itertools.compress(step, weights)))
             steps.append((step, copy.deepcopy(ranks[0].state_dict())))
         assert len(found) == len(batches)
         last = 0 if case.drops_last else items % case.per_step
-        if last and items < len(batches) * case.size:
+        if case.options.get("global_batch"):
+            verdicts.append("equal")
+            assert found == batches
+        elif last and items < len(batches) * case.size:
             verdicts.append("padded")
             assert found[:-1] == batches[:-1]
             assert found[-1][: len(batches[-1])] == batches[-1]
@@ -411,8 +415,9 @@ def compare_ranks(case):
     for done, (_, state) in enumerate(steps, 1):
         loader = case.ours(rank := done % case.size)
         loader.load_state_dict(state)
-        rest = [batch for _ in loader.epochs(EPOCHS) for batch in loader]
-        assert rest == [step[rank] for step, _ in steps[done:]], done
+        # Only a loop that reads the weights gets fillers.
+        rest = [(x, loader.sampler.weight) for _ in loader.epochs(EPOCHS) for x in loader]
+        assert [x for x, _ in rest] == [step[rank] for step, _ in steps[done:]], done
     return verdicts
 
 
