@@ -156,6 +156,9 @@ bench-health: .venv/stamp-all  ## hang diagnosis, rollback, preflight and goodpu
 bench-loader: .venv/stamp-all  ## batches/s of hvd.DataLoader, against torch's
 	$(PYTHON) benchmarks/loader.py
 
+bench-prepared: .venv/stamp-all  ## an epoch of a prepared loader, against DistributedSampler
+	$(PYTHON) -m hpc_dl.cli launch -n 2 benchmarks/prepared_loader.py
+
 bench-inference: .venv/stamp-all  ## samples/s and memory of hvd.predict, against a plain loop and Accelerate
 	$(HPC_DL) launch -n 2 benchmarks/inference.py
 

@@ -202,7 +202,7 @@ class SyncBatchNorm(_BatchNorm):
 
 
 def restore_synchronized(kind: type[_BatchNorm]) -> SyncBatchNorm:
-    """Create an empty layer that ``prepare`` has synchronized. Pickled models name this function."""
+    """Create an empty layer of a class from ``prepare``. Pickled models name this function."""
     from hpc_dl.torch.preparing.batch_norms import synchronized_class
 
     return object.__new__(synchronized_class(kind))

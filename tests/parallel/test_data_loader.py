@@ -109,7 +109,7 @@ OPTIONS = {
     "sharded batches": lambda: {"batch_sampler": own_sampler().batches},
     "torch's batches": lambda: {"batch_sampler": data.BatchSampler(range(N), 3, False)},
     "custom batches": lambda: {"batch_sampler": Buckets()},
-    "global batch": lambda: {"batch_size": 7, "global_batch": True},
+    "global batch": lambda: {"batch_size": 9, "global_batch": True},
     "balance": lambda: {"batch_size": 6, "balance": "speed"},
     "budget": lambda: {"shuffle": True, "costs": np.arange(1, N + 1), "budget": 60},
 }

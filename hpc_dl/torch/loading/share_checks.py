@@ -95,7 +95,9 @@ def _count_reductions() -> tuple[int, int]:
 def _count_training() -> tuple[int, ...]:
     """Return numbers that change with any update, and with gradients that await one."""
     optimizers = world.current().optimizers if world.is_initialized() else ()
-    passes = sum(x.accumulated_passes() for x in optimizers if isinstance(x, GradientSynchronizer))
+    found = [x for x in optimizers if isinstance(x, GradientSynchronizer)]
+    # The step clock leaves out the first reduction.
+    passes = sum(x.accumulated_passes() + x._has_reduced for x in found)
     return *_count_reductions(), observed.steps, passes
 
 

@@ -303,6 +303,13 @@ def test_progress_and_the_start_do_not_count_against_the_step_timeout(launch: La
 
 
 @pytest.mark.slow
+def test_no_timeout_applies_to_the_block_of_rank_zero_first(launch: Launch) -> None:
+    work = "with probe.without_timeouts(): time.sleep(9)"
+    done = launch(STEPS.format(fault=work), options=STEP_LIMIT)
+    assert (done.code, done.err.count("hpc-dl:")) == (0, 0), done.err
+
+
+@pytest.mark.slow
 def test_a_suspension_does_not_count_against_the_step_timeout(start: Start) -> None:
     """Without cgroups, Slurm stops the ranks but not their monitor."""
     text = f"""

@@ -168,6 +168,22 @@ def test_report_without_arrivals_of_the_others(
     assert "ending the job after" in error.getMessage()
 
 
+def test_the_wait_for_rank_zeros_block_has_no_limit(
+    clock: Clock, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ended = threading.Event()
+    monkeypatch.setattr(stall, "end_job", lambda code: ended.set())
+    watchdog = StallWatchdog("mpi", rank=2, size=4)
+    watchdog.warn_seconds, watchdog.abort_seconds = 1.0, 3.0
+    watchdog.agreeing_on = CallSignature(stall.UNLIMITED_CALL, "begin")
+    watchdog.begin("allgather", np.empty(0))
+    for seconds in (0.0, 1.5, 1e6):
+        clock.move(seconds, 1)
+    watchdog.close()
+    assert not ended.is_set()
+    assert not caplog.records
+
+
 def test_a_closed_watchdog_leaves_no_thread() -> None:
     before = set(threading.enumerate())
     watchdog = StallWatchdog("serial", 0, 1)
