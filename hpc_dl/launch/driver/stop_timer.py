@@ -6,6 +6,7 @@ still there to take part in a save. Then the others get SIGTERM, and time for th
 
 import enum
 import math
+import os
 from collections.abc import Callable, Container, Iterator, Mapping
 
 from hpc_dl.core.stopping import shutdown
@@ -107,6 +108,9 @@ class StopTimer:
                 elif status:
                     abnormal.append((rank, status))
             crashes = [entry for entry in abnormal if entry[0] not in reports]
+            if len(reports) < self._size:  # The others may wait for one that abandoned an epoch.
+                stopped = {rank for rank, report in reports.items() if report.resumable}
+                crashes += [x for x in abnormal if x[0] in stopped and x[1] == os.EX_TEMPFAIL]
             self.crash = None
             # A peer's "connection closed" can overtake the status of the crash that caused it.
             if crashes and crashes[0] == abnormal[0]:

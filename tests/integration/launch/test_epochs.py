@@ -80,7 +80,7 @@ if hvd.rank() == 0:
 
 def run(folder, script, ranks, way="", arguments=(), name="checkpoints", command="launch"):
     (folder / "train.py").write_text(textwrap.dedent(script))
-    starter = ["-m", "hpc_dl.cli", command, "-n", str(ranks)] if ranks else []
+    starter = ["-m", "hpc_dl.cli", command, "-n", str(ranks), "--timeout=240"] if ranks else []
     return subprocess.run(
         [sys.executable, *starter, "train.py", *arguments],
         cwd=folder,

@@ -1,5 +1,7 @@
 """`Checkpointer.epochs` resumes between epochs, and a step's checkpoint holds only that step."""
 
+import gc
+import weakref
 from contextlib import suppress
 from functools import partial
 
@@ -204,6 +206,39 @@ def test_stages_are_numbered_together(tmp_path):
             break
         with pytest.raises(OptionError, match="has not finished epoch 3"):
             next(checkpoint.epochs(9))
+
+
+def test_a_finished_loop_does_not_keep_its_model_alive(tmp_path):
+    models = []
+    for fold in "ab":
+        script = Script(tmp_path / fold)
+        for _ in script.checkpoint.epochs(1):
+            script.train()
+        models.append(weakref.ref(script.model))
+        script.checkpoint._session.watcher.__exit__(None, None, None)  # The test's own handlers.
+    gc.collect()
+    assert models[0]() is None
+    script.checkpoint.close()
+
+
+def test_a_strategy_keeps_its_final_average_as_the_result(tmp_path):
+    def main(rank):
+        torch.manual_seed(0)
+        model = torch.nn.Linear(4, 1)
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        optimizer = hvd.DistributedOptimizer(optimizer, strategy="local_sgd:every=8")
+        with Checkpointer(tmp_path).track(model=model, optimizer=optimizer) as checkpoint:
+            for _ in checkpoint.epochs(3):
+                optimizer.zero_grad()
+                model(SAMPLES[rank]).square().sum().backward()
+                optimizer.step()
+            optimizer.finish()
+        return model.weight.tolist()
+
+    average = on_ranks(2, main)[0]
+    model = torch.nn.Linear(4, 1)
+    assert load(tmp_path, model=model) == 3
+    assert model.weight.tolist() == average
 
 
 def test_a_rollback_needs_steps(tmp_path):

@@ -38,3 +38,10 @@ def test_an_abort_at_exit_does_not_disturb_ranks_that_still_train() -> None:
     timer.observe_exits(100, {1: ExitReport(0), 0: ExitReport(0)}, {1: -6, 0: 0})
     assert list(timer.due_steps(100)) == [Step.TERMINATE_PEERS, Step.KILL_PEERS]
     assert timer.crash == (1, -6)
+
+
+def test_a_rank_that_abandons_an_epoch_ends_those_that_wait_for_it() -> None:
+    timer = StopTimer(2, 30, 1, 2, print)
+    timer.observe_exits(0, {1: ExitReport(0, resumable=True)}, {1: 75})
+    assert Step.TERMINATE_PEERS in timer.due_steps(0)
+    assert timer.crash == (1, 75)
