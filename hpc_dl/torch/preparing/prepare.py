@@ -6,7 +6,7 @@ from typing import Any
 from torch.nn import Module
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
-from torch.utils import data
+from torch.utils import data, swap_tensors
 
 from hpc_dl import world
 from hpc_dl.core.lazy import is_instance
@@ -109,11 +109,27 @@ def _check_arguments(
 
 
 def _prepare_model(model: Module) -> None:
-    model.to(device())
+    _move_in_place(model)
     if world.size() > 1 or world.current().group.is_elastic:
         synchronize_batch_norms(model)
     broadcast_parameters({**dict(model.named_buffers()), **model.state_dict()})
     prepared_models[id(model)] = model
+
+
+def _move_in_place(model: Module) -> None:
+    """Move a model to the device, and keep the parameter objects that its optimizers hold."""
+    before = [
+        (layer, name, p)
+        for layer in model.modules()
+        for name, p in layer.named_parameters(recurse=False, remove_duplicate=False)
+    ]
+    model.to(device())
+    for layer, name, p in before:
+        moved = getattr(layer, name)
+        if moved is not p:  # On some accelerators, `to` creates new parameters.
+            if p.device != moved.device:  # A tied parameter comes up again.
+                swap_tensors(p, moved)
+            setattr(layer, name, p)
 
 
 def _prepare_optimizer(

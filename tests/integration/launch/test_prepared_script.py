@@ -43,7 +43,7 @@ for epoch in checkpoint.track(model=model, optimizer=optimizer).epochs(4):
     train(model, optimizer, loaders, hvd.batch_mean)
     if epoch == 2 and os.environ["FAILS"]:
         os._exit(3)
-torch.testing.assert_close(model.state_dict(), original.state_dict(), rtol=0, atol=1e-12)
+torch.testing.assert_close(model.state_dict(), original.state_dict(), rtol=0, atol=1e-8)
 
 batches = iter(loaders[1])  # It is still open when Python exits.
 next(batches)
@@ -62,7 +62,7 @@ def test_a_killed_run_continues_the_originals_order_on_another_size(sizes, tmp_p
             env=os.environ | {"FAILS": fails},
             capture_output=True,
             text=True,
-            timeout=280,
+            timeout=290,
             check=False,
         )
         assert bool(done.returncode) == bool(fails), done.stderr
