@@ -335,7 +335,7 @@ def test_an_iterator_that_outlives_the_epochs_of_another_loader_goes_on(keep, tm
     assert len(check_resumes(script, tmp_path)) == 9
 
 
-def test_a_save_after_a_break_continues_both_zipped_loaders(tmp_path):
+def test_a_save_after_a_break_continues_both_zipped_loaders(tmp_path, monkeypatch):
     def script(run, steps=9):
         run.track(a=(a := shuffled(0)), b=(b := shuffled(100, 5)))
         for _ in a.epochs(EPOCHS):
@@ -345,6 +345,7 @@ def test_a_save_after_a_break_continues_both_zipped_loaders(tmp_path):
                 return
 
     start(partial(script, steps=4), tmp_path / "extended")
+    monkeypatch.setenv("HPC_DL_MAY_CHANGE", "break")
     assert start(script, tmp_path / "extended") == start(script, tmp_path / "whole")
 
 
