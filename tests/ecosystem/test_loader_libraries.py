@@ -46,15 +46,15 @@ def train(folder, make, workers, stop=None, **options):
         dataset, 4, num_workers=workers, multiprocessing_context=context, **options
     )
     log = []
-    with Checkpointer(folder, every_steps=STOP, async_save=False) as checkpoint:
-        checkpoint.track(loader=loader, log=log).restore()
+    with Checkpointer(folder, every_steps=STOP, async_save=False, may_change=["break"]) as saver:
+        saver.track(loader=loader, log=log).restore()
         for epoch in loader.epochs(2):
             getattr(dataset, "set_epoch", lambda _: None)(epoch)
             for batch in loader:
                 if len(log) == stop:
                     return None
                 log.append(batch.tolist())
-                checkpoint.step()
+                saver.step()
     return log
 
 

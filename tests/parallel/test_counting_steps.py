@@ -43,7 +43,8 @@ def build(options):
 def accumulate(folder, options, last=12, after=lambda *_: None, every_steps=2):
     model, optimizer = build(options)
     loader = hvd.DataLoader(torch.randn(12 * hvd.size(), 4), 2, shuffle=True, seed=0)
-    with Checkpointer(folder, every_steps=every_steps, keep=None, async_save=False) as checkpoint:
+    saving = {"every_steps": every_steps, "keep": None, "async_save": False}
+    with Checkpointer(folder, may_change=["break"], **saving) as checkpoint:
         step = checkpoint.track(model=model, optimizer=optimizer, loader=loader).restore() or 0
         for _ in loader.epochs(2):
             for i, x in enumerate(loader, 1):
