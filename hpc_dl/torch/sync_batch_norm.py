@@ -201,10 +201,27 @@ class SyncBatchNorm(_BatchNorm):
         return module
 
 
-def restore_synchronized(kind: type[_BatchNorm]) -> SyncBatchNorm:
-    """Create an empty layer of a class from ``prepare``. Pickled models name this function."""
-    from hpc_dl.torch.preparing.batch_norms import synchronized_class
+_synchronized_classes: dict[type[_BatchNorm], type[SyncBatchNorm]] = {}
 
+
+def synchronized_class(kind: type[_BatchNorm]) -> type[SyncBatchNorm]:
+    """Return a subclass of a batch norm, with its name and the forward of `SyncBatchNorm`."""
+
+    def reduce(layer: SyncBatchNorm, protocol: int) -> tuple[Any, ...]:
+        return restore_synchronized, (kind,), layer.__getstate__()
+
+    if kind not in _synchronized_classes:
+        members = {
+            "process_set": global_process_set,
+            "_check_input_dim": kind._check_input_dim,
+            "__reduce_ex__": reduce,  # pickle cannot find this class by its name.
+        }
+        _synchronized_classes[kind] = type(kind.__name__, (SyncBatchNorm, kind), members)
+    return _synchronized_classes[kind]
+
+
+def restore_synchronized(kind: type[_BatchNorm]) -> SyncBatchNorm:
+    """Create an empty layer of a `synchronized_class`. Pickled models name this function."""
     return object.__new__(synchronized_class(kind))
 
 

@@ -164,9 +164,8 @@ def test_the_last_global_batch_is_that_of_one_process_with_the_samplers_weight(c
     control, optimizer, loader = create(count)
     for x, y in loader:
         step(optimizer, functional.cross_entropy(control(x), y))
-    model, optimizer, _ = create(count)
-    model = hvd.SyncBatchNorm.convert_sync_batchnorm(model).to(device)
-    optimizer = hvd.DistributedOptimizer(optimizer)
+    model = hvd.SyncBatchNorm.convert_sync_batchnorm(create(count)[0]).to(device)
+    optimizer = hvd.DistributedOptimizer(torch.optim.SGD(model.parameters(), 0.1, momentum=0.9))
     loader = hvd.DataLoader(loader.dataset, 8, global_batch=True)
     for x, y in loader:
         loss = functional.cross_entropy(model(x.to(device)), y.to(device))

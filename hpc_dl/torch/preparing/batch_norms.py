@@ -1,16 +1,12 @@
 """Synchronize a model's batch norms in place, so that they keep their identity and their type."""
 
-import functools
-from typing import Any
-
 import torch
 from torch.nn.modules.batchnorm import _BatchNorm
 
 from hpc_dl.core.dynamo import inlined
 from hpc_dl.core.shares import in_hand
 from hpc_dl.errors import UnsupportedError
-from hpc_dl.torch.sync_batch_norm import SyncBatchNorm, restore_synchronized
-from hpc_dl.world import global_process_set
+from hpc_dl.torch.sync_batch_norm import SyncBatchNorm, synchronized_class
 
 _KNOWN_FORWARDS = (_BatchNorm.forward, torch.nn.SyncBatchNorm.forward)
 
@@ -24,21 +20,6 @@ def synchronize_batch_norms(model: torch.nn.Module) -> None:
             layer.__class__ = synchronized_class(type(layer))
         else:  # It may be frozen, so only its use can prove an error.
             layer.register_forward_pre_hook(_refuse_local_statistics)
-
-
-@functools.cache
-def synchronized_class(kind: type[_BatchNorm]) -> type[SyncBatchNorm]:
-    """Return a subclass of a batch norm, with its name and the forward of ``SyncBatchNorm``."""
-
-    def reduce(layer: SyncBatchNorm, protocol: int) -> tuple[Any, ...]:
-        return restore_synchronized, (kind,), layer.__getstate__()  # type: ignore[no-untyped-call]
-
-    members = {
-        "process_set": global_process_set,
-        "_check_input_dim": kind._check_input_dim,
-        "__reduce_ex__": reduce,  # pickle cannot find this class by its name.
-    }
-    return type(kind.__name__, (SyncBatchNorm, kind), members)
 
 
 @inlined
