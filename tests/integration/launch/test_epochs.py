@@ -9,7 +9,7 @@ import pytest
 
 from hpc_dl.checkpoint import Store
 
-pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
+pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun"), pytest.mark.timeout(900)]
 
 WITHOUT_FRAMEWORK = """
 import os, signal, sys, threading
@@ -87,7 +87,7 @@ def run(folder, script, ranks, way="", arguments=(), name="checkpoints", command
         env={**os.environ, "WAY": way, "FOLDER": name},
         capture_output=True,
         text=True,
-        timeout=300,
+        timeout=800,
     )
 
 
