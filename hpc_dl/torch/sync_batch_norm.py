@@ -208,7 +208,7 @@ def synchronized_class(kind: type[_BatchNorm]) -> type[SyncBatchNorm]:
     """Return a subclass of a batch norm, with its name and the forward of `SyncBatchNorm`."""
 
     def reduce(layer: SyncBatchNorm, protocol: int) -> tuple[Any, ...]:
-        return restore_synchronized, (kind,), layer.__getstate__()
+        return restore_synchronized, (kind,), layer.__getstate__()  # type: ignore[no-untyped-call]
 
     if kind not in _synchronized_classes:
         members = {

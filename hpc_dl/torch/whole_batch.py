@@ -50,9 +50,7 @@ def batch_mean(value: Tensor | float, count: Tensor | float | None = None) -> Te
         OptionError: The share is unknown or ambiguous, as for a stream, or for two loaders whose
             batches are divided differently. Raised on all ranks.
 
-    >>> import hpc_dl.torch as hvd
-    >>> hvd.batch_mean(torch.tensor(2.0))
-    tensor(2.)
+    >>> loss = hvd.batch_mean(F.cross_entropy(logits, y), (y != -100).sum())  # doctest: +SKIP
     """
     if not _is_divided(value):
         return value

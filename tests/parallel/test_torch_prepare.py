@@ -16,7 +16,9 @@ from torch.utils import data
 
 import hpc_dl.torch as hvd
 from hpc_dl.checkpoint import Checkpointer
+from hpc_dl.core import shares
 from hpc_dl.errors import HpcDlError, OptionError, UnsupportedError
+from hpc_dl.torch.preparing.loader import prepared_models
 
 pytestmark = [
     pytest.mark.ranks(2),
@@ -33,6 +35,16 @@ PERSISTENT = {**FORK, "persistent_workers": True}
 @pytest.fixture(autouse=True)
 def _world(device):
     hvd.init()
+    forget_earlier_scripts()
+    yield
+    forget_earlier_scripts()
+
+
+def forget_earlier_scripts():
+    """A traceback may keep the iterators and the models of another test alive."""
+    prepared_models.clear()
+    for each in list(shares._open):
+        each.close()
 
 
 @pytest.fixture
