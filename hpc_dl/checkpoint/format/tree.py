@@ -40,6 +40,8 @@ type Json = Any
 OF_RANK = "of rank"
 #: The key of the process's RNG states.
 GENERATORS = "generators"
+#: The key of the gradients that await an update. Most checkpoints have none.
+GRADIENTS = "pending gradients"
 #: The only key in the state of a script's own values, such as a dict with the best loss.
 VALUES = "plain values"
 #: The key of a node that refines its type.

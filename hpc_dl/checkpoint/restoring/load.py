@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from hpc_dl.checkpoint.checkpointer import resuming_checkpointers
-from hpc_dl.checkpoint.format.tree import GENERATORS, OF_RANK
+from hpc_dl.checkpoint.format.tree import GENERATORS, GRADIENTS, OF_RANK
 from hpc_dl.checkpoint.ranks.coordination import Ranks, job_group, ranks_of
 from hpc_dl.checkpoint.restoring.restore import read_from_store
 from hpc_dl.checkpoint.restoring.state_loader import load_objects
@@ -100,7 +100,7 @@ def _load(run: Path, wanted: int | str | None, tracked: TrackedObjects, ranks: R
     found = read_from_store(folder, Store(folder.parent), ranks, tracked.needs, compares=False)
     found = found._replace(states=list(map(_with_lightning_module, found.states)))
     names = {**(found.union or {}), **found.states[0]}
-    saved = [key for key in names if key not in (GENERATORS, OF_RANK)]
+    saved = [key for key in names if key not in (GENERATORS, GRADIENTS, OF_RANK)]
     if missing := [key for key in tracked.by_name if key not in saved]:
         raise CheckpointError(
             f"{folder} has no object {missing[0]!r}; pass some of these: {', '.join(saved)}"

@@ -10,7 +10,7 @@ from hpc_dl.checkpoint.divergence.buffers import BufferSlot, buffer_slots
 from hpc_dl.checkpoint.divergence.unsaved_state import UnsavedState
 from hpc_dl.checkpoint.format.containers import items_of, like
 from hpc_dl.checkpoint.format.reader import TensorInFiles, WantedBox, restored
-from hpc_dl.checkpoint.format.tree import GENERATORS, OF_RANK, flatten
+from hpc_dl.checkpoint.format.tree import GENERATORS, GRADIENTS, OF_RANK, flatten
 from hpc_dl.checkpoint.parts import generators, part_of
 from hpc_dl.checkpoint.parts.base import (
     LOAD_NEXT,
@@ -29,6 +29,7 @@ from hpc_dl.checkpoint.parts.base import (
 from hpc_dl.checkpoint.parts.generators import GeneratorPart
 from hpc_dl.checkpoint.parts.values import Values
 from hpc_dl.checkpoint.restoring.collective_read import Needs
+from hpc_dl.checkpoint.state.pending_gradients import read_gradients, write_gradients
 from hpc_dl.checkpoint.state.script_code import code_paths, has_code, with_code, without_code
 from hpc_dl.core.compiled_names import uncompiled_name
 from hpc_dl.core.samplers import live_samplers
@@ -53,6 +54,8 @@ class TrackedObjects:
         self._reported_code: set[str] = set()
         self.check_state: Callable[[dict[str, Any]], None] | None = None
         """Is shown each result of `state`."""
+        self.accumulating: Mapping[str, Any] = {}
+        """The optimizers whose gradients belong to the state, by their paths."""
 
     def add(self, things: Mapping[str, object]) -> None:
         """Add objects; see ``Checkpointer.track``."""
@@ -238,6 +241,8 @@ class TrackedObjects:
         state = {**self._without_code(part.state()), OF_RANK: part.rank_state()}
         if self.check_state is not None:
             self.check_state(state)
+        if gradients := read_gradients(self.accumulating):
+            state[GRADIENTS] = gradients
         return state
 
     def state_for_new_rank(self) -> dict[str, Any]:
@@ -284,6 +289,7 @@ class TrackedObjects:
             may_be_new: Tells by its path whether an object that was not saved keeps its state.
         """
         own = [state.pop(OF_RANK) for state in states]
+        gradients = states[0].pop(GRADIENTS, None)
         part = self._part()
         new = [] if may_be_new is None else part.leave_out_new(states[0], may_be_new)
         if new and (not is_initialized() or current().comm.rank == 0):
@@ -300,6 +306,8 @@ class TrackedObjects:
             )
         )
         part.load_rank_states(rank_states, rank, size)
+        if gradients:
+            write_gradients(self.optimizers(), restored(gradients))
 
     def merge(self, own: dict[str, Any], union: Any, alike: bool) -> dict[str, Any]:
         """Complete one rank's state with the entries that the objects need from other ranks.

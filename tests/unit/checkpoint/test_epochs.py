@@ -118,6 +118,7 @@ def test_the_first_epoch_is_saved_and_later_ones_as_the_overhead_allows(tmp_path
 
 
 @pytest.mark.parametrize("by_steps", [False, True])
+@pytest.mark.promise("The end of training is on disk")
 def test_the_end_of_a_loop_is_on_disk_with_the_modes(tmp_path, by_steps):
     first = Script(tmp_path, "ours", every_steps=100)
     with first.checkpoint as checkpoint:
@@ -396,3 +397,54 @@ def test_an_accepted_change_reaches_only_what_training_has_left_alone(tmp_path, 
     for epochs in (5, 5, 2):
         expected = {"best": 0.5, "args": {"epochs": epochs, "sizes": [epochs]}, "log": {"a": []}}
         assert restored(tmp_path, state=create(epochs, log={"a": []}))["state"] == expected
+
+
+@pytest.mark.parametrize("carries", [False, True])
+def test_gradients_that_await_an_update_resume(tmp_path, carries):
+    def train(folder, epochs):
+        script = Script(folder)
+        with script.checkpoint as checkpoint:
+            for _ in checkpoint.epochs(epochs):
+                for index, batch in enumerate(script.loader):
+                    if index == 0 and not carries:
+                        script.optimizer.zero_grad()
+                    script.model(batch).square().mean().backward()
+                    if index == 1:  # The third batch is left over.
+                        script.optimizer.step()
+                        script.optimizer.zero_grad()
+        return script.weights
+
+    trained = train(tmp_path / "run", 2)
+    assert loaded_weights(tmp_path / "run") == trained
+    assert train(tmp_path / "run", 4) == train(tmp_path / "control", 4)
+
+
+@pytest.mark.parametrize(("passes", "size"), [(1, 2), (1, 3), (3, 2)])
+def test_pending_gradients_resume_on_several_ranks(tmp_path, passes, size):
+    def train(folder, epochs, rank):
+        model = torch.nn.Linear(4, 1, bias=False)
+        torch.nn.init.ones_(model.weight)
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        optimizer = hvd.DistributedOptimizer(optimizer, backward_passes_per_step=passes)
+        with Checkpointer(folder).track(model=model, optimizer=optimizer) as checkpoint:
+            for epoch in checkpoint.epochs(epochs):
+                for index, batch in enumerate(SAMPLES.chunk(2), 2 * epoch):
+                    model(batch[rank :: hvd.size()]).square().mean().backward()
+                    if index % 3 == 2:
+                        optimizer.step()
+                        optimizer.zero_grad()
+        return model.weight[0].tolist()
+
+    def start(size, name, epochs):
+        identity.trained_models.clear()
+        return on_ranks(size, partial(train, tmp_path / name, epochs))[0]
+
+    start(2, "run", 2)
+    assert start(size, "run", 3) == pytest.approx(start(2, "control", 3), abs=1e-6)
+
+
+def test_gradients_that_an_update_has_applied_are_not_saved(tmp_path):
+    Script(tmp_path).by_epochs(1)
+    script = Script(tmp_path)
+    assert script.by_epochs(1) == []
+    assert all(p.grad is None for p in script.model.parameters())
