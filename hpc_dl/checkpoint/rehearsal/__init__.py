@@ -6,7 +6,8 @@ to `verdict`, which makes the `comparison` and chooses the `advice`.
 
 The `checks` concern the rest of the script. They use the variables that `script` reads, and what
 the `observer` notes of the ranks' `datasets`, evaluations and files, partly through `patches`.
-The `backups` undo the script's changes to earlier files.
+Two further starts record their first `updates`. The `backups` undo the script's changes to earlier
+files.
 """
 
 import os

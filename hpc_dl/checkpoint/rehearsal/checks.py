@@ -1,5 +1,6 @@
 """The checks of a rehearsal: what a script can get wrong although its weights resume exactly."""
 
+import math
 import os
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
@@ -10,6 +11,7 @@ from hpc_dl.checkpoint.rehearsal.records import (
     UNKNOWN,
     WEIGHTS,
     Evaluation,
+    Fingerprint,
     Loop,
     Record,
     Step,
@@ -22,6 +24,7 @@ EVALUATION = "A sharded evaluation is combined"
 FILES = "Each file has one writer"
 VARIABLES = "No variable that outlives an epoch starts over at a resume"
 FINISHED = "A finished run stays finished"
+UPDATES = "Three ranks make the updates of one"
 
 #: The kinds of the warnings of ordinary runs that belong to a check.
 WARNINGS = {"metrics": EVALUATION, "files": FILES}
@@ -29,6 +32,22 @@ WARNINGS = {"metrics": EVALUATION, "files": FILES}
 _ONE_RANK = "it needs several ranks"
 _NOT_ENDED = "the script had not ended; give it a few short epochs, or raise --steps"
 
+#: Gradients that differ by less than these fractions of their norm count as equal, and as
+#: possibly equal if the model computes in 16 bits.
+_ROUNDING = 3e-3
+_ROUNDING_IN_16_BITS = 0.1
+
+_SUMMED_LOSS = """\
+Likely cause: the loss is a sum over the batch, but the ranks' gradients are averaged. Write:
+    loss = hvd.batch_sum(loss)"""
+_SUMMED_MEANS = """\
+Likely cause: the ranks' means are added up. If the loss is a mean, write:
+    loss = hvd.batch_mean(loss)"""
+_OTHER_LOSS = """\
+Likely cause: the loss is not a mean over the samples. For a mean over tokens, pass their number:
+    loss = hvd.batch_mean(loss, count=(y != -100).sum())
+Otherwise, look for a summed term, which needs hvd.batch_sum; for a statistic of the batch, such as
+an unsynchronized batch norm; and for a setting that depends on hvd.size()."""
 _KEEP_VARIABLES = {
     Loop.KERAS: "Keep such values in the attributes of a callback, which are restored.",
     Loop.LIGHTNING: "Keep such values in a buffer, or in a callback with a state_dict().",
@@ -44,6 +63,10 @@ If it stops early, keep that in a tracked dict, and test it before each epoch:
     for epoch in loader.epochs(epochs):
         if progress["waited"] >= patience:
             break"""
+_CLOSE = """\
+The script does not close its Checkpointer, so no checkpoint holds its last steps. Put the loop into
+this block, or call checkpoint.close() after it:
+    with Checkpointer(directory) as checkpoint:"""
 _STAY_STOPPED_IN_TRAINER = (
     "If it stops early or ends between two saves, save at its end, and skip a finished training."
 )
@@ -258,17 +281,20 @@ def check_unfinished(first: list[Record]) -> Check | None:
     return Check(FINISHED, obstacle=_NOT_ENDED) if first[0].was_stopped else None
 
 
-def check_finished(again: Record, failure: str) -> Check:
+def check_finished(first: Record, again: Record, failure: str) -> Check:
     """Check that a finished run takes no step when it is started again, as by a late requeue.
 
     Args:
-        again: Rank 0's record of that start.
+        first: Rank 0's record of the first start.
+        again: Its record of the further start.
         failure: How it has failed, if it has.
     """
     if again.steps:
         step = again.steps[0]
         is_own_loop = step.loop in (Loop.TORCH, Loop.TENSORFLOW)
         remedy = _STAY_STOPPED if is_own_loop else _STAY_STOPPED_IN_TRAINER
+        if first.is_unclosed and is_own_loop:
+            remedy = _CLOSE
         text = f"the finished run trains on with step {step.number} when it is started again. "
         return Check(FINISHED, [_at(step.line, text + remedy)])
     if failure:
@@ -278,3 +304,73 @@ def check_finished(again: Record, failure: str) -> Check:
         )
         return Check(FINISHED, [text])
     return Check(FINISHED)
+
+
+def check_undivided(first: list[Record]) -> Check | None:
+    """Return the check of the updates if the script does not aim at those of one process."""
+    if len(first) == 1:
+        return Check(UPDATES, obstacle=_ONE_RANK)
+    if not first[0].is_divided:
+        return Check(UPDATES, obstacle="no torch loader divides the batch of one process")
+    return None
+
+
+def check_updates(alone: Record, ranks: list[Record], failure: str) -> Check:
+    """Compare the gradients of the first updates, which unlike Adam's steps show a wrong scale.
+
+    Args:
+        alone: The record of a start on one rank.
+        ranks: The records of a start on three.
+        failure: How the latter has failed, if it has.
+    """
+    if "hvd.batch_mean" in failure:  # That error names its own remedy.
+        return Check(UPDATES, [f"on three ranks, the script {failure}"])
+    pairs = zip(alone.updates, *(record.updates for record in ranks), strict=False)
+    number = 0
+    for number, (expected, *found) in enumerate(pairs, 1):
+        gap = _relative_distance(expected.gradients, found[0].gradients)
+        if gap <= _ROUNDING:
+            continue
+        if obstacle := _excuse(alone, ranks, number, gap):
+            return Check(UPDATES, obstacle=obstacle)
+        ratio = found[0].gradients.norm / (expected.gradients.norm or math.inf)
+        remedy = _OTHER_LOSS
+        if math.isclose(ratio * len(ranks), 1, rel_tol=0.1):
+            remedy = _SUMMED_LOSS
+        elif math.isclose(ratio, len(ranks), rel_tol=0.1):
+            remedy = _SUMMED_MEANS
+        text = f"in update {number}, the gradients on three ranks differ from those on one by "
+        return Check(UPDATES, [_at(expected.line, f"{text}about {gap:.1%}.\n{remedy}")])
+    if failure:
+        return Check(UPDATES, obstacle="the script has failed on three ranks")
+    return Check(UPDATES, obstacle="" if number else "no step of a torch optimizer was seen")
+
+
+def _excuse(alone: Record, ranks: list[Record], count: int, gap: float) -> str:
+    """Return why a correct script may differ by ``gap`` after ``count`` updates, if it may."""
+    expected = alone.updates[:count]
+    found = [record.updates[:count] for record in ranks]
+    updates = [update for of_rank in (expected, *found) for update in of_rank]
+    if obstacle := next((x.obstacle for x in updates if x.obstacle), ""):
+        return obstacle
+    if math.isinf(gap):
+        return "the gradients could not be read"
+    a = expected[0]
+    b = found[0][0]
+    if a.seed != b.seed or _relative_distance(a.weights, b.weights) > _ROUNDING:
+        return "the two starts have other seeds or initial weights"
+    rows = sum(x.rows for x in expected)
+    if not rows or rows != sum(x.rows for of_rank in found for x in of_rank):
+        return "the ranks' batches are not known to add up to that of one rank"
+    if any(_relative_distance(found[0][-1].gradients, x[-1].gradients) > _ROUNDING for x in found):
+        return "the ranks do not average their gradients in each step"
+    if gap <= _ROUNDING_IN_16_BITS and any(x.is_16_bit for x in updates):
+        return "the difference may be the rounding of 16-bit numbers"
+    return ""
+
+
+def _relative_distance(a: Fingerprint, b: Fingerprint) -> float:
+    if not (a.sketch and b.sketch):
+        return math.inf
+    gap = math.dist(a.sketch, b.sketch)
+    return gap / (a.norm or gap) if gap else 0.0

@@ -21,6 +21,7 @@ _DEPTH = 5
 #: The attributes in which samplers keep the one that they wrap, and the number of their shards.
 _INNER = ("sampler", "batch_sampler", "_sampler", "_source")
 _SHARDS = ("num_replicas", "num_processes")
+_LOADERS = ("hpc_dl.torch.loading", "hpc_dl.torch.preparing")
 
 
 def is_sharded(iterator: Any) -> bool:
@@ -37,10 +38,16 @@ def is_sharded(iterator: Any) -> bool:
     return False
 
 
+def is_divided(iterator: Any) -> bool:
+    """Return whether an iterator reads shares of the batches that one process would train on."""
+    divides = getattr(getattr(iterator, "_dataset", None), "divides_batches", None) is True
+    return divides and bool(sys.modules["torch"].is_grad_enabled())
+
+
 def dataset_of(iterator: Any) -> Any:
-    """Return the script's dataset, which ``hvd.DataLoader`` wraps."""
+    """Return the script's dataset, which our loaders wrap."""
     dataset = iterator._dataset
-    is_wrapper = type(dataset).__module__.startswith("hpc_dl.torch.loading")
+    is_wrapper = type(dataset).__module__.startswith(_LOADERS)
     return dataset.dataset if is_wrapper else dataset
 
 

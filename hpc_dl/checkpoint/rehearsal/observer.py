@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from hpc_dl.checkpoint.rehearsal import datasets, patches, script
+from hpc_dl.checkpoint.rehearsal import datasets, patches, script, updates
 from hpc_dl.checkpoint.rehearsal.backups import Backups
 from hpc_dl.checkpoint.rehearsal.records import (
     PLAN,
@@ -126,7 +126,9 @@ class Observer:
             self._loops[iterator] = loop
             self._running.append(loop)
             weakref.finalize(iterator, self._on_break, loop).atexit = False
-            if loop.is_sharded:
+            if is_divided := datasets.is_divided(iterator):
+                self._note("divided", None)
+            if loop.is_sharded or is_divided:
                 self._note_dataset(datasets.dataset_of(iterator), loop.line)
         loop.batches += 1
         # If that loop trains, a later collective is for its loss, and not for the evaluation.
@@ -229,11 +231,14 @@ running: Observer | None = None
 
 
 def observe_start(folder: Path, rank: int, size: int) -> None:
-    """Protect earlier files, and start the observer unless the start in ``folder`` is a resume."""
+    """Protect earlier files, and observe what the plan in ``folder`` asks for."""
     global running
     backups = Backups(folder.parent)
     backups.watch(scratch=folder)
-    if size > 1 and Plan(*json.loads((folder / PLAN).read_text())).saves:
+    plan = Plan(*json.loads((folder / PLAN).read_text()))
+    if plan.updates:
+        updates.record_updates(folder, rank, plan.updates)
+    elif size > 1 and plan.saves:
         running = Observer(folder, rank)
         running.start()
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from hpc_dl.checkpoint.format.tree import OF_RANK
 from hpc_dl.checkpoint.ranks.coordination import all_maxima, job_group
-from hpc_dl.checkpoint.rehearsal import observer, script
+from hpc_dl.checkpoint.rehearsal import observer, script, updates
 from hpc_dl.checkpoint.rehearsal.batches import BatchLog, digest_of
 from hpc_dl.checkpoint.rehearsal.fingerprints import exemptions, fingerprint, leaves
 from hpc_dl.checkpoint.rehearsal.heap import find_untracked, has_data_parallel
@@ -68,6 +68,8 @@ class Recorder:
         observed.on_batch = self._add_loaded
         if observer.running is not None:
             observer.running.gradients = self._gradients
+        if updates.running is not None:
+            updates.running.tracked = self._tracked
         watch_loaders()
         at_clean_exit(self._write_late_warnings)
         self.schedulers: list[object] = []
@@ -99,6 +101,8 @@ class Recorder:
         self._batches.add_loaded(iterator, batch)
         if observer.running is not None:
             observer.running.add_batch(iterator, batch)
+        if updates.running is not None:
+            updates.running.add_batch(iterator, batch)
 
     def _gradients(self) -> list[tuple[int, int]]:
         """Return the identity and the version of each gradient of the tracked torch parameters."""
@@ -195,6 +199,11 @@ class Recorder:
                     shutil.rmtree(copies[count])
             copy_run(self._run, self._folder / str(self._count))
         comm.barrier()
+
+    def note_unclosed(self) -> None:
+        """Record that the script has ended with unsaved steps, because it has not closed."""
+        with suppress(FileNotFoundError):  # The rehearsal has ended.
+            write_event(self._folder, 0, "unclosed", None)
 
     def closing(self, directory: Path, tracked: TrackedObjects) -> None:
         """Record the final parameters, which a script may replace with its best ones."""

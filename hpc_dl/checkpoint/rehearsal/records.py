@@ -43,6 +43,8 @@ class Plan(NamedTuple):
     """Save after each of these steps of a stage, and keep a copy of the run directory."""
     seconds: float | None = None
     """Stop at the next save once training has taken this long."""
+    updates: int = 0
+    """If positive, train without dropout, record this many updates, and stop."""
 
 
 class Fingerprint(NamedTuple):
@@ -54,6 +56,21 @@ class Fingerprint(NamedTuple):
     sketch: list[float] | None = None
     """Random projections of its floating-point numbers, if any, to measure a difference."""
     norm: float = 0.0
+
+
+class Update(NamedTuple):
+    """One call of a torch optimizer's ``step`` on one rank."""
+
+    gradients: Fingerprint
+    weights: Fingerprint
+    """The parameters before the update."""
+    seed: int
+    rows: int
+    """The number of samples that the rank has read since the previous update, or 0 if unknown."""
+    line: str
+    obstacle: str
+    """A reason why a correct script may have other gradients on another world size, if any."""
+    is_16_bit: bool
 
 
 class Data(NamedTuple):
@@ -153,6 +170,11 @@ class Record:
     """The kind and the message of each omission that the run has named."""
     was_stopped: bool = False
     """Whether the rehearsal has ended the script."""
+    is_unclosed: bool = False
+    """Whether the last steps are in no checkpoint, because the script has not closed its own."""
+    is_divided: bool = False
+    """Whether a loader has divided the batches of one process, with gradients enabled."""
+    updates: list[Update] = field(default_factory=list)
     results: dict[str, dict[str, str]] = field(default_factory=dict)
     """For a checkpoint directory, the hashes of its models' parameters when the script ended."""
     datasets: list[Dataset] = field(default_factory=list)
@@ -189,6 +211,13 @@ def read_record(folder: Path, rank: int) -> Record:
                 record.directories.append(value)
             elif kind == "result":
                 record.results.update(value)
+            elif kind == "update":
+                gradients, weights, *rest = value
+                record.updates.append(Update(Fingerprint(*gradients), Fingerprint(*weights), *rest))
+            elif kind == "unclosed":
+                record.is_unclosed = True
+            elif kind == "divided":
+                record.is_divided = True
             elif kind == "warning":
                 record.warnings.append(tuple(value))
             else:

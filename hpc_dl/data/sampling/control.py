@@ -85,6 +85,11 @@ class SamplerControl:
         is_checked = self.has_costs or sampler._balance is not None
         return sampler._global_batch and sampler._checks_weight and not is_checked
 
+    @property
+    def has_batches_of_one_process(self) -> bool:
+        """Whether the samples of each global batch are the same on any number of ranks."""
+        return self.sampler._global_batch and self.sampler._block_order is None
+
     def note_weighted(self) -> None:
         """Record that the script accounts for the shares without ``sampler.weight``."""
         self.sampler._may_ignore_weight = False

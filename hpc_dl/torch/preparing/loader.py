@@ -143,6 +143,9 @@ class _Tasks(data.BatchSampler):
 class _Batches(data.Dataset[Any]):
     """Reads and collates the batch of a task."""
 
+    #: Tells a rehearsal that the script trains on the batches of one process.
+    divides_batches = True
+
     def __init__(self, loader: PreparedLoader):
         self.dataset: Any = loader.dataset
         self._collate = loader.collate_fn

@@ -1,4 +1,4 @@
-"""The five checks of `hpc-dl rehearse`, on real ranks, with a correct script and its mistakes."""
+"""The six checks of `hpc-dl rehearse`, on real ranks, with a correct script and its mistakes."""
 
 import os
 import re
@@ -99,7 +99,7 @@ def hpc_dl(folder, *words, **variables):
 
 @pytest.fixture
 def rehearse(tmp_path):
-    """Return the headline, the five results and the findings of a rehearsal."""
+    """Return the headline, the six results and the findings of a rehearsal."""
 
     def run(script, code, *words, **variables):
         (tmp_path / "train.py").write_text(script)
@@ -118,7 +118,7 @@ def line_of(script, text):
 
 
 def test_a_correct_script_passes_every_check(rehearse):
-    assert rehearse(SCRIPT, 0, "--strict") == ("the resume is exact", ["passed"] * 5, [])
+    assert rehearse(SCRIPT, 0, "--strict") == ("the resume is exact", ["passed"] * 6, [])
 
 
 def test_each_mistake_is_named_with_its_line(rehearse):
@@ -142,13 +142,76 @@ def test_each_mistake_is_named_with_its_line(rehearse):
     )
     headline, results, findings = rehearse(script, 0)
     assert headline == "the resume is exact, but 5 checks failed"
-    assert results == ["FAILED"] * 5
+    assert results == [*["FAILED"] * 5, "not tested"]
     places = ["for x, y in loader", "for x, y in validation", "torch.save(", "progress = {"]
     for finding, place in zip(findings, [*places, "checkpoint.step()"], strict=True):
         assert line_of(script, place) in finding
     assert "best.pt" in findings[2]
     assert "`kept` has the initial weights again" in findings[3]
     assert "`progress['best']` is 0.0 instead of 0." in findings[3]
+
+
+#: An unseeded model with dropout, and a correct mean over padded tokens.
+PREPARED = """\
+import torch
+from torch import nn
+from torch.nn.functional import cross_entropy
+from torch.utils.data import DataLoader, TensorDataset
+
+import hpc_dl.torch as hvd
+from hpc_dl.checkpoint import Checkpointer
+
+seeded = torch.Generator().manual_seed(0)
+inputs = torch.randn(48, 5, 8, generator=seeded)
+targets = torch.where(torch.rand(48, 5, generator=seeded) < 0.5, -100, inputs.argmax(dim=2))
+loader = DataLoader(TensorDataset(inputs, targets), batch_size=12, shuffle=True)
+model = nn.Sequential(nn.TransformerEncoderLayer(8, 2, 8, batch_first=True), nn.Linear(8, 8))
+optimizer = torch.optim.Adam(model.parameters())
+model, optimizer, loader = hvd.prepare(model, optimizer, loader)
+for epoch in Checkpointer("checkpoints").track(model=model, optimizer=optimizer).epochs(2):
+    for x, y in loader:
+        optimizer.zero_grad()
+        loss = cross_entropy(model(x).transpose(1, 2), y)
+        loss = hvd.batch_mean(loss, count=(y != -100).sum())
+        loss.backward()
+        optimizer.step()
+"""
+WITHOUT_COUNT = {", count=(y != -100).sum()": ""}
+WITHOUT_LINE = {"        loss = hvd.batch_mean(loss, count=(y != -100).sum())\n": ""}
+NOISY_DATASET = """\
+class Noisy(TensorDataset):
+    def __getitem__(self, index):
+        return inputs[index] + torch.randn(5, 8), targets[index]
+loader = DataLoader(Noisy("""
+
+
+def slow(*case, name):
+    return pytest.param(*case, id=name, marks=pytest.mark.slow)
+
+
+@pytest.mark.parametrize(
+    ("edits", "result", "remedy"),
+    [
+        pytest.param(WITHOUT_COUNT, "FAILED", "count=(y != -100).sum()", id="token mean"),
+        slow({}, "passed", "", name="correct"),
+        slow(WITHOUT_LINE | {"2), y)": "2), y, reduction='sum')"}, "FAILED", "a sum", name="sum"),
+        slow(WITHOUT_LINE | {"size=12": "size=16"}, "FAILED", "unequal shares", name="unequal"),
+        slow({"model(x)": "model(x + torch.randn_like(x))"}, "not tested", "", name="noise"),
+        slow({"loader = DataLoader(TensorDataset(": NOISY_DATASET}, "not tested", "", name="data"),
+        slow({", loader)": ", loader, compression='fp8')"}, "not tested", "", name="compression"),
+        slow({", loader)": ", loader, shard='gradients')"}, "not tested", "", name="zero"),
+    ],
+)
+def test_the_updates_of_three_ranks_are_compared_with_those_of_one(rehearse, edits, result, remedy):
+    _, results, findings = rehearse(edited(PREPARED, edits), 0)
+    assert (results[0], results[-1]) == ("passed", result)
+    assert [remedy in finding for finding in findings] == [True] * (result == "FAILED")
+
+
+@pytest.mark.slow
+def test_a_batch_for_each_rank_is_not_compared_with_one_rank(rehearse):
+    _, results, _ = rehearse(edited(SCRIPT, SHORT | {"global_batch=True, ": ""}), 0, "--strict")
+    assert results == [*["passed"] * 5, "not tested"]
 
 
 @pytest.mark.slow
@@ -164,7 +227,7 @@ def test_the_findings_of_a_script_that_fails_are_shown(rehearse):
     }
     headline, results, findings = rehearse(edited(SCRIPT, mistakes), 2)
     assert headline == "could not tell whether the resume is exact, but 1 check failed"
-    assert results == ["passed", "not tested", "FAILED", "not tested", "not tested"]
+    assert results == ["passed", "not tested", "FAILED", *["not tested"] * 3]
     assert "best.pt" in findings[0]
 
 
@@ -180,7 +243,7 @@ def test_the_findings_of_a_script_that_fails_are_shown(rehearse):
 def test_an_evaluation_that_cannot_be_judged_is_not_tested(rehearse, other):
     script = edited(SCRIPT, SHORT | {REDUCTION: other})
     _, results, _ = rehearse(script, 0, "--strict")
-    assert results == ["passed", "not tested", "passed", "passed", "passed"]
+    assert results == ["passed", "not tested", *["passed"] * 4]
 
 
 @pytest.mark.slow
@@ -195,13 +258,13 @@ def test_torchs_sampler_with_workers_and_a_loop_that_breaks(rehearse):
         REDUCTION: "hvd.broadcast(counts, 0).tolist()",
     }
     _, results, _ = rehearse(edited(SCRIPT, SHORT | mistakes), 0)
-    assert results == ["passed", "FAILED", "passed", "passed", "passed"]
+    assert results == ["passed", "FAILED", *["passed"] * 4]
 
 
 @pytest.mark.slow
 def test_a_script_that_has_not_ended_is_partly_tested(rehearse):
     _, results, _ = rehearse(SCRIPT, 0, "--strict", "--steps=12")
-    assert results == ["passed", *["not tested"] * 4]
+    assert results == ["passed", *["not tested"] * 4, "passed"]
 
 
 @pytest.mark.slow
@@ -209,7 +272,7 @@ def test_a_script_that_has_not_ended_is_partly_tested(rehearse):
 def test_the_first_examples_pass(rehearse, example):
     script = (ROOT / "examples" / example / "digits.py").read_text()
     _, results, _ = rehearse(script, 0, "--strict", KERAS_BACKEND="tensorflow")
-    assert results[2:] == ["passed"] * 3
+    assert results[2:] == ["passed"] * 3 + ["passed" if example == "torch" else "not tested"]
 
 
 @pytest.mark.slow
@@ -235,7 +298,7 @@ for rank in range(2):
     hvd.broadcast_object(None, rank)
 """
     _, results, findings = rehearse(script, 0, KERAS_BACKEND="torch")
-    assert results == ["passed", "FAILED", "FAILED", "FAILED", "passed"]
+    assert results == ["passed", "FAILED", "FAILED", "FAILED", "passed", "not tested"]
     assert findings[0].startswith(f"{line_of(script, 'model.evaluate(x[')}: each rank")
     assert "final.keras, final.h5" in findings[1]
     assert "`losses` is a list of 0" in findings[2]
