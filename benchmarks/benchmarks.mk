@@ -33,7 +33,7 @@ bench-statistics: mock-gpus  ## host time of ResNet-50 with its batch norm stati
 bench-startup: .venv/stamp-all  ## time from command to exit of a three-step script, against torchrun
 	$(PYTHON) benchmarks/startup.py
 
-bench-rehearse: .venv/stamp-all  ## time of `hpc-dl rehearse` for the quick start, against launching it
+bench-rehearse: .venv/stamp-all  ## time of `hpc-dl rehearse` for a small script, against launching it
 	$(PYTHON) benchmarks/rehearse.py
 
 bench-compare: .venv/stamp-all  ## time of `hpc-dl compare` for 1,000 runs

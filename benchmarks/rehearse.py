@@ -1,4 +1,4 @@
-"""Time `hpc-dl rehearse` of the quick start against launching it. The two take turns."""
+"""Time `hpc-dl rehearse` of the manual's script against launching it. The two take turns."""
 
 import argparse
 import statistics
@@ -8,12 +8,12 @@ from pathlib import Path
 
 from startup import measure
 
-QUICK_START = Path(__file__).parents[1] / "docs/quickstart.md"
+PAGE = Path(__file__).parents[1] / "docs/torch.md"
 
 
 def seconds(command: str) -> float:
-    """Run the quick start's script with a command of hpc-dl, in an empty directory."""
-    script = QUICK_START.read_text().split("```python\n")[1].split("```")[0]
+    """Run the script in Horovod's form with a command of hpc-dl, in an empty directory."""
+    script = PAGE.read_text().split("```python\n")[1].split("```")[0]
     with tempfile.TemporaryDirectory() as folder:
         Path(folder, "train.py").write_text(script)
         return measure(

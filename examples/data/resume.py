@@ -38,7 +38,7 @@ def main() -> None:
     optimizer = hvd.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1))
     hvd.broadcast_parameters(model.state_dict())
 
-    checkpoint = Checkpointer(options.folder, may_change=["--stop-after"])
+    checkpoint = Checkpointer(options.folder, may_change=["--stop-after", "break"])
     with checkpoint.track(model=model, optimizer=optimizer, sampler=loader):
         first = step = checkpoint.restore() or 0
         for _ in loader.epochs(1):

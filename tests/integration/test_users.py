@@ -78,7 +78,7 @@ def test_an_ordinary_user_follows_the_readme(users: Users) -> None:
     users.write("train.py", script)
     users.run("alice", "hpc-dl", "rehearse", "train.py")
     users.run("alice", "mpirun", "-np", 2, "--oversubscribe", *TRAIN)
-    assert "resuming after step 100" in users.run("alice", "hpc-dl", "launch", "-n", 2, "train.py")
+    assert "resuming after step 10," in users.run("alice", "hpc-dl", "launch", "-n", 2, "train.py")
 
 
 # --- checkpoints ----------------------------------------------------------------------------

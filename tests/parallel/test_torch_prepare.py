@@ -111,6 +111,7 @@ LOADERS = {
 
 
 @pytest.mark.parametrize("name", LOADERS)
+@pytest.mark.promise("A prepared script takes the original's steps.")
 def test_training_and_validation_are_those_of_one_process(name, device):
     def script(prepare):
         model, optimizer, loader = create(**LOADERS[name]())
@@ -157,6 +158,7 @@ LOSSES = {
 
 @pytest.mark.parametrize("name", LOSSES)
 @pytest.mark.parametrize("kind", ["prepared", "global_batch"])
+@pytest.mark.promise("**`hvd.batch_mean` and `hvd.batch_sum`**")
 def test_values_and_gradients_are_those_of_the_whole_batch(name, kind, device):
     def train(model, optimizer, loader, device):
         losses = [

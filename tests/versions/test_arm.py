@@ -58,7 +58,7 @@ def test_the_readmes_script_continues_a_checkpoint_of_this_machine(arm, tmp_path
         text = script.replace("epochs(10)", f"epochs({epochs})")
         (folder / "train.py").write_text("import torch; torch.manual_seed(0)\n" + text)
         if emulated:
-            assert "resuming after step 10," in arm.run(*LAUNCH, "train.py", cwd=folder)
+            assert "resuming after step 1," in arm.run(*LAUNCH, "train.py", cwd=folder)
         else:
             command = [sys.executable, *LAUNCH, "train.py"]
             subprocess.run(command, cwd=folder, timeout=300, check=True)

@@ -53,6 +53,7 @@ assert len(set(hvd.allgather_object(torch.rand(()).item()))) == hvd.size()
 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("sizes", [(2, 3), pytest.param((1, 2), marks=pytest.mark.slow)])
+@pytest.mark.promise("A run resumes between epochs.")
 def test_a_killed_run_continues_the_originals_order_on_another_size(sizes, tmp_path):
     (tmp_path / "train.py").write_text(SCRIPT)
     for size, fails in zip(sizes, ("yes", ""), strict=True):
