@@ -70,6 +70,7 @@ Use hpc_dl.torch.DataLoader, which saves its position and seeds each batch, in p
         state=_TRACK,
         position=f"""\
 Call checkpoint.restore(), and continue the loop from the restored position with one of:
+    for epoch in checkpoint.epochs(epochs):  # saves between epochs, without checkpoint.step()
     for epoch in loader.epochs(epochs):  # with a tracked hvd.DataLoader
     while sampler.epoch < epochs:  # with a tracked ShardedSampler
     {_STEPS}""",
