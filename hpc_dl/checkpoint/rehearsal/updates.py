@@ -52,7 +52,7 @@ class UpdateRecorder:
         """Seed torch, turn dropout off, and follow the optimizers."""
         recorder = self
 
-        class WithoutDropout(torch.overrides.TorchFunctionMode):  # type: ignore[misc]
+        class WithoutDropout(torch.overrides.TorchFunctionMode):
             def __torch_function__(
                 self,
                 function: Callable[..., Any],
@@ -96,8 +96,8 @@ class UpdateRecorder:
 
     def _read_random_states(self) -> str:
         things = [x for tracked in self.tracked for x in tracked.objects()]
-        parts = [ProcessGenerators(), *(x for x in things if isinstance(x, GeneratorPart))]
-        return fingerprint([part.rank_state() for part in parts]).text
+        own = [x.rank_state() for x in things if isinstance(x, GeneratorPart)]
+        return fingerprint([ProcessGenerators().rank_state(), *own]).text
 
     def _before_update(self, optimizer: Any, *_: object) -> None:
         if not can_save_gradients(optimizer):

@@ -178,6 +178,10 @@ for epoch in Checkpointer("checkpoints").track(model=model, optimizer=optimizer)
 """
 WITHOUT_COUNT = {", count=(y != -100).sum()": ""}
 WITHOUT_LINE = {"        loss = hvd.batch_mean(loss, count=(y != -100).sum())\n": ""}
+COMPRESSED = {
+    "import hpc_dl.torch as hvd": "import hpc_dl.torch as hvd; from hpc_dl.compress import only",
+    ", loader)": ", loader, compression=[only('*', 'fp8', min_bytes=0)])",
+}
 NOISY_DATASET = """\
 class Noisy(TensorDataset):
     def __getitem__(self, index):
@@ -198,7 +202,7 @@ def slow(*case, name):
         slow(WITHOUT_LINE | {"size=12": "size=16"}, "FAILED", "unequal shares", name="unequal"),
         slow({"model(x)": "model(x + torch.randn_like(x))"}, "not tested", "", name="noise"),
         slow({"loader = DataLoader(TensorDataset(": NOISY_DATASET}, "not tested", "", name="data"),
-        slow({", loader)": ", loader, compression='fp8')"}, "not tested", "", name="compression"),
+        slow(COMPRESSED, "not tested", "", name="compression"),
         slow({", loader)": ", loader, shard='gradients')"}, "not tested", "", name="zero"),
     ],
 )
