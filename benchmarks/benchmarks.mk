@@ -33,7 +33,7 @@ bench-statistics: mock-gpus  ## host time of ResNet-50 with its batch norm stati
 bench-startup: .venv/stamp-all  ## time from command to exit of a three-step script, against torchrun
 	$(PYTHON) benchmarks/startup.py
 
-bench-rehearse: .venv/stamp-all  ## time of `hpc-dl rehearse` for the quick start, against launching it
+bench-rehearse: .venv/stamp-all  ## time of `hpc-dl rehearse` for a small script, against launching it
 	$(PYTHON) benchmarks/rehearse.py
 
 bench-compare: .venv/stamp-all  ## time of `hpc-dl compare` for 1,000 runs
@@ -160,6 +160,9 @@ bench-health: .venv/stamp-all  ## hang diagnosis, rollback, preflight and goodpu
 
 bench-loader: .venv/stamp-all  ## batches/s of hvd.DataLoader, against torch's
 	$(PYTHON) benchmarks/loader.py
+
+bench-prepared: .venv/stamp-all  ## an epoch of a prepared loader, against DistributedSampler
+	$(PYTHON) -m hpc_dl.cli launch -n 2 benchmarks/prepared_loader.py
 
 bench-inference: .venv/stamp-all  ## samples/s and memory of hvd.predict, against a plain loop and Accelerate
 	$(HPC_DL) launch -n 2 benchmarks/inference.py
