@@ -227,7 +227,8 @@ def _counts(log: str) -> list[str]:
 def describe_machine() -> str:
     """Return the GPUs and the versions, from another process so that this one holds no GPU."""
     query = (
-        "import platform, torch; gpus = torch.get_device_module(); "
+        "import platform, torch; assert torch.accelerator.is_available(), 'it sees none'; "
+        "gpus = torch.get_device_module(); "
         "print(f'{gpus.device_count()} x {gpus.get_device_name()}, ', end=''); "
         "print(f'Python {platform.python_version()}, torch {torch.__version__}')"
     )
@@ -235,7 +236,7 @@ def describe_machine() -> str:
         [sys.executable, "-c", query], capture_output=True, text=True, timeout=600, check=False
     )
     if done.returncode:
-        cause = done.stderr.strip().rpartition("\n")[2]
+        cause = done.stderr.strip().rpartition("\n")[2].removeprefix("AssertionError: ")
         raise SystemExit(
             f"torch in {sys.prefix} cannot use a GPU ({cause}). Run this on a GPU node with a GPU "
             "build of torch: make test-gpu GPU_PYTHON=/path/to/python"
@@ -266,7 +267,8 @@ def main() -> int:
             parser.error("--all-nodes needs a Slurm job; submit tools/check_gpus.sbatch")
         stages |= cluster_stages(size, job)
     if unknown := [name for name in options.stages if name not in stages]:
-        parser.error(f"there is no stage {unknown[0]!r}; choose from {', '.join(stages)}")
+        more = "" if options.all_nodes else ". tools/check_gpus.sbatch adds those for several nodes"
+        parser.error(f"there is no stage {unknown[0]!r}; choose from {', '.join(stages)}{more}")
 
     began = time.monotonic()
     machine = describe_machine()

@@ -4,7 +4,7 @@ import os
 import re
 import sys
 
-from hpc_dl.core.launcher_env import find_place
+from hpc_dl.core.launcher_env import SHARED_GPUS, find_place
 from hpc_dl.core.text import plural
 
 _OUT_OF_MEMORY = re.compile(
@@ -77,6 +77,8 @@ def explain_gpu_error(message: str) -> str:
         if local_size:
             problem += f", and its node runs {plural(local_size, 'rank')}"
         remedy = "start at most one rank per GPU, and select it with LOCAL_RANK % device_count()"
+        if SHARED_GPUS in os.environ:
+            remedy = "select it with LOCAL_RANK % device_count(), or start at most one rank per GPU"
         return f"{problem}; {remedy}"
     cause = "two ranks use the same GPU"
     if _BUSY in message:

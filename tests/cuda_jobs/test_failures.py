@@ -221,7 +221,7 @@ HOROVOD = "import hpc_dl.torch as hvd; hvd.init(); hvd.allreduce(torch.ones(2, d
 SHARED, ONE_GPU = {"MOCK_GPU_EXCLUSIVE": "0"}, {"MOCK_GPU_COUNT": "1"}
 BAD_INPUT = {
     "old driver": (CONNECT, {"MOCK_GPU_DRIVER": "12020"}, "driver is too old.*install a build"),
-    "too few GPUs": (CONNECT, ONE_GPU, "sees 1, and its node runs 2 .*one rank per GPU"),
+    "too few GPUs": (CONNECT, ONE_GPU, "sees 1, and its node runs 2 .*% device_count.., or"),
     "too few exclusive GPUs": (HOROVOD, ONE_GPU, "runs 2 ranks.*sees 1 GPU.*one rank per GPU"),
     "same GPU": (ON_GPU_0, SHARED, "two ranks use the same GPU.*set_device"),
     "same exclusive GPU": (ON_GPU_0, {}, "another rank or process.*set_device"),
