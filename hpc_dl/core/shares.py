@@ -39,6 +39,8 @@ class InHand:
     refusal = ""
     is_weighted = False
     """Set when the script accounts for the shares, and cleared when the passes have noted that."""
+    has_loss = False
+    """Set and cleared with `is_weighted`, if the value that was weighted has a gradient."""
 
 
 in_hand = InHand()
@@ -56,6 +58,7 @@ class SharedPass:
         self.batches = 0
         self._share: Share | None = None
         self._is_weighted = False
+        self._has_loss = False
         self._awaits_loss = False
         self._may_be_peek = False
 
@@ -64,6 +67,12 @@ class SharedPass:
         """Whether the script has accounted for the shares since the first batch."""
         _note_weighting()
         return self._is_weighted
+
+    @property
+    def has_loss(self) -> bool:
+        """Whether the script has combined a value that has a gradient since the first batch."""
+        _note_weighting()
+        return self._has_loss
 
     def take(self, share: Share | None, may_train: bool, is_last: bool = False) -> None:
         """Record the batch that the pass is about to yield.
@@ -98,7 +107,9 @@ def _note_weighting() -> None:
         in_hand.is_weighted = False
         for each in _open:
             each._is_weighted = True
+            each._has_loss |= in_hand.has_loss
             each._awaits_loss = False
+        in_hand.has_loss = False
 
 
 def _summarize() -> None:

@@ -125,6 +125,8 @@ def _is_divided(value: Tensor | float) -> bool:
     if in_hand.refusal:
         raise OptionError(f"the ranks cannot combine their shares, because {in_hand.refusal}")
     in_hand.is_weighted = True
+    if has_gradient:
+        in_hand.has_loss = True
     return True
 
 

@@ -273,7 +273,7 @@ def test_the_ranks_draw_their_own_numbers_only_while_they_train(workers, device)
     drawn = []
     for _ in range(2):
         for x in loader:
-            hvd.batch_sum(0)
+            hvd.batch_sum(torch.zeros((), requires_grad=True))  # the loss
             drawn += [*x[0, 1:].tolist(), torch.rand((), device=device).item()]
             with torch.no_grad():
                 seen = [(x.tolist(), torch.rand((), device=device).item()) for x in loader]
@@ -413,6 +413,20 @@ def test_a_divided_loop_must_train(divided):
     assert [len(x) for x, _ in loader] == [6, 6]
 
 
+def test_a_mean_without_a_gradient_does_not_hide_a_divided_validation(divided):
+    _earlier_stage = hvd.prepare(nn.Bilinear(1, 1, 1))
+    model, _, loader = hvd.prepare(*create(12, batch_size=6))
+    model.eval()
+
+    def validate():
+        for x, _ in loader:
+            with torch.no_grad():
+                hvd.batch_mean(model(x).mean())
+
+    with pytest.raises(OptionError, match=r"without training.*\(Bilinear\)"):
+        validate()
+
+
 @pytest.mark.parametrize("way", ["one loss", "counts", "in turn", "even", "peek"])
 def test_two_loaders_with_different_shares(way, divided):
     sizes = (6, 12) if way == "even" else (5, 7)
@@ -425,6 +439,7 @@ def test_two_loaders_with_different_shares(way, divided):
         if way == "peek":
             next(others)
         for x in first:
+            x.requires_grad_()  # A pass without any loss would be refused as a validation.
             if way in ("in turn", "peek"):
                 yield hvd.batch_mean(x.mean()).item()
                 if way == "in turn":

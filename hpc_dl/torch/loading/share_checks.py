@@ -52,14 +52,14 @@ class CheckedPass(SharedPass):
     @property
     def has_trained(self) -> bool:
         """Whether anything suggests that the script has trained since the pass began."""
-        return self.is_weighted or _count_training() != self._training
+        return self.has_loss or _count_training() != self._training
 
     @property
     def is_evaluation(self) -> bool:
         """Whether the loop neither trains nor communicates, so that a rank may skip a batch."""
         if not self.batches:
             return not torch.is_grad_enabled()
-        return not self.has_trained and self._calls == _count_calls()
+        return not (self.is_weighted or self.has_trained) and self._calls == _count_calls()
 
     def expect_weights(self, share: Share) -> None:
         """Have `check_weights` examine what the script does with the next batch."""

@@ -229,11 +229,14 @@ class _Iterator(Iterator[Any]):
             return
         share_random_states(None)  # What follows, such as a split, must be equal on all ranks.
         if not self._pass.has_trained:
+            kinds = sorted({type(x).__name__ for x in prepared_models.values() if x.training})
+            which = f" ({', '.join(kinds)})" if kinds else ""
             raise OptionError(
                 "a loop over a prepared loader has ended without training, but each rank has seen "
                 "only its share of the batches, because gradients were enabled and a prepared "
-                "model was in training mode. For whole batches, put the loop under "
-                "torch.no_grad(), or call eval() on all prepared models before it"
+                f"model{which} was in training mode. For whole batches, put the loop under "
+                "torch.no_grad(), or call eval() on all prepared models before it, including "
+                "those of earlier stages"
             )
 
     def _close(self) -> None:
