@@ -15,7 +15,7 @@ from hpc_dl.launch.protocol import ExitReport
 
 #: Seconds after which the user is told why a failed job has not ended yet.
 _NOTICE_DELAY = 5.0
-#: Seconds to wait for news of the rank whose exit has made MPI abort another.
+#: Seconds to wait for news of the rank whose exit has made another fail.
 _CAUSE_TIMEOUT = 2.0
 _NOTICE = "a rank has failed; waiting for threads, exit handlers and signal handlers"
 
@@ -61,6 +61,8 @@ class StopTimer:
         #: The first signal with which the user has asked the job to stop.
         self.stop_signal: int | None = None
         #: The first rank to fail and its exit status, if it could not report the failure itself.
+        self._first_failure = math.inf
+        self._early_exits: set[int] = set()
         self.crash: tuple[int, int] | None = None
         #: Whether the job has reached its time limit before it had any other reason to end.
         self.is_time_limit_first = False
@@ -100,11 +102,17 @@ class StopTimer:
         self.running = self._size - len(statuses)
         if Step.TERMINATE_PEERS not in self.taken:
             awaited = [rank for rank, report in reports.items() if report.code]
+            if awaited:
+                self._first_failure = min(self._first_failure, now)
+            if now <= self._first_failure + _CAUSE_TIMEOUT:
+                self._early_exits.update(statuses)
             abnormal = []
             aborted = []
             for rank, status in statuses.items():
                 if status and rank in disconnected and rank not in reports:
                     aborted.append((rank, status))
+                elif status > 0 and rank not in reports and rank not in self._early_exits:
+                    continue  # It has given up on the failed rank, whose shutdown is slow.
                 elif status:
                     abnormal.append((rank, status))
             crashes = [entry for entry in abnormal if entry[0] not in reports]

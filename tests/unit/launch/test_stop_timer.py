@@ -1,5 +1,7 @@
 """The steps with which a launcher ends a job, on a clock that the tests advance."""
 
+import pytest
+
 from hpc_dl.launch.driver.stop_timer import Step, StopTimer
 from hpc_dl.launch.protocol import ExitReport
 
@@ -29,6 +31,18 @@ def test_a_failed_rank_shuts_down_before_its_peers() -> None:
     timer.observe_exits(0, {1: ExitReport(3)}, {})
     assert steps(timer) == [(5, Step.NOTICE), (31, Step.TERMINATE_PEERS), (61, Step.KILL_PEERS)]
     assert len(said) == 2
+
+
+@pytest.mark.parametrize(
+    ("status", "seconds", "is_cause"), [(1, 1, True), (1, 5, False), (-9, 5, True)]
+)
+def test_a_peer_that_gives_up_on_a_failed_rank_is_not_the_cause(status, seconds, is_cause) -> None:
+    """Over torch, the peers exit by themselves if the failed rank shuts down slowly."""
+    timer = StopTimer(2, 30, 1, 2, print)
+    timer.observe_exits(0, {1: ExitReport(1)}, {})
+    for now in (seconds, 10):
+        timer.observe_exits(now, {1: ExitReport(1)}, {0: status})
+    assert timer.crash == ((0, status) if is_cause else None)
 
 
 def test_an_abort_at_exit_does_not_disturb_ranks_that_still_train() -> None:
