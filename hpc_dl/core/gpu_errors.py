@@ -81,6 +81,11 @@ def explain_gpu_error(message: str) -> str:
             remedy = "select it with LOCAL_RANK % device_count(), or start at most one rank per GPU"
         return f"{problem}; {remedy}"
     cause = "two ranks use the same GPU"
+    if _BUSY not in message and os.environ.get("NCCL_MULTI_RANK_GPU_ENABLE") == "1":
+        return (
+            "NCCL has refused ranks that share a GPU; NCCL_MULTI_RANK_GPU_ENABLE needs NCCL 2.30 "
+            "or later, so unset it, or start at most one rank per GPU"
+        )
     if _BUSY in message:
         cause = "the GPU is unavailable, usually because another rank or process has it exclusively"
     elif _REFUSED in message:

@@ -342,7 +342,7 @@ def check_updates(alone: Record, ranks: list[Record], failure: str) -> Check:
         text = f"in update {number}, the gradients on three ranks differ from those on one by "
         return Check(UPDATES, [_at(expected.line, f"{text}about {gap:.1%}.\n{remedy}")])
     if failure:
-        return Check(UPDATES, obstacle="the script has failed on three ranks")
+        return Check(UPDATES, obstacle=f"on three ranks, the script {failure.splitlines()[0]}")
     return Check(UPDATES, obstacle="" if number else "no step of a torch optimizer was seen")
 
 

@@ -360,12 +360,20 @@ class DeviceTensors(ThroughHost):
         ranks = [rank for rank, gpu in enumerate(gpus) if gpu == shared]
         if late := late_mask():
             raise LaunchError(f"ranks {' and '.join(map(str, ranks))} use the same GPU: {late}")
+        remedy = (
+            "Call hvd.init() before creating tensors on the GPU, and move the model and its inputs "
+            "with .to(hvd.device())"
+        )
+        if int(visible[ranks[0]]) < self.local_size:
+            remedy = (
+                "Start no more ranks on a node than it has GPUs, or request more: ranks share the "
+                "GPUs only outside a scheduler's job, if the script hides none"
+            )
         raise LaunchError(
             f"ranks {' and '.join(map(str, ranks))} use the same GPU ({shared.splitlines()[0]}; "
-            f"they see {visible[ranks[0]]} GPU(s)), but {backend} needs one for each rank. Start "
-            "no more ranks on a node than it has GPUs, call hvd.init() before creating tensors on "
-            "the GPU, and move the model and its inputs with .to(hvd.device()). To share a GPU "
-            "on purpose, use hvd.init('torch:backend=gloo'), which copies tensors through the host"
+            f"they see {visible[ranks[0]]} GPU(s)), but {backend} needs one for each rank. "
+            f"{remedy}. To share a GPU on purpose, set HPC_DL_COMM=torch:backend=gloo, which "
+            "copies tensors through the host"
         )
 
     def _check_further_gpu(self, device: torch.device) -> None:
