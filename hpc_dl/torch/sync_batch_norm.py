@@ -416,7 +416,11 @@ class _Normalize(torch.autograd.Function):
             return torch.batch_norm_elemt(x, weight, bias, mean, invstd, eps)
         scale = invstd if weight is None else invstd * weight
         y = (x - _by_channel(mean, x)).mul_(_by_channel(scale, x))
-        return (y if bias is None else y.add_(_by_channel(bias, x))).to(x.dtype)
+        if bias is not None:
+            y.add_(_by_channel(bias, x))
+        # In torch 2.11, a compiled function gets zero gradients if it returns a tensor that it has
+        # changed in place (pytorch/pytorch#180642). Inductor removes the copy.
+        return y.to(x.dtype, copy=is_dynamo_compiling())
 
     @staticmethod
     @inlined
