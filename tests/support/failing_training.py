@@ -22,14 +22,14 @@ NVIDIA_SMI = """#!/bin/sh
 action=None
 [ "$(cat "$0.broken")" != "$(hostname)" ] || action=Reset
 case $1 in
-    *name*) hostname >>"$0.calls"; echo "GPU-1, NVIDIA H200, 0" ;;
-    *action) echo "GPU-1, $action" ;;
+    *name*) echo "GPU-1, NVIDIA H200, 0" ;;
+    *action) hostname >>"$0.calls"; echo "GPU-1, $action" ;;
 esac
 """
 
 
 def add_nvidia_smi(folder: Path, broken: str = "") -> Path:
-    """Write the program into a directory; return the file that lists the hosts that it ran on."""
+    """Write the program into a directory; return the file that lists the checked hosts."""
     (folder / "nvidia-smi").write_text(NVIDIA_SMI)
     (folder / "nvidia-smi").chmod(0o755)
     (folder / "nvidia-smi.broken").write_text(broken)
