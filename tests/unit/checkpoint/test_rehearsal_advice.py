@@ -229,7 +229,9 @@ def test_two_stages_of_a_trainer(name, start):
 
 @pytest.mark.slow
 def test_workers_in_a_lightning_trainer():
-    mistake = {"DataLoader(data, 4,": "DataLoader(Samples(), 4, num_workers=1,"}
+    # The script runs in this process, so a worker that is not forked could not import it.
+    workers = "num_workers=1, multiprocessing_context='fork'"
+    mistake = {"DataLoader(data, 4,": f"DataLoader(Samples(), 4, {workers},"}
     remedy = {'"checkpoints"': '"checkpoints", replay_batches=True'}
     phrases = ["data differs first", "replay_batches=True"]
     follow_advice(TRAINERS["lightning"], mistake, phrases, remedy)
