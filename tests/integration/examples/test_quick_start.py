@@ -17,7 +17,14 @@ KILL = f"os.kill(os.getpid(), {signal.SIGKILL:d})"
 
 
 def script_of(page):
-    return (ROOT / page).read_text().split("```python\n")[1].split("```")[0]
+    """Return a page's first script, with the same data and initial weights in float64.
+
+    The ranks round differently from one process. In float32, training magnifies that difference by
+    an amount that depends on the CPU.
+    """
+    script = (ROOT / page).read_text().split("```python\n")[1].split("```")[0]
+    ends = ("torch.randn(1280, 64)", "torch.nn.Linear(64, 2))")
+    return edited(script, {end: f"{end}.double()" for end in ends})
 
 
 # Each kill falls into the third epoch, after a save.
@@ -86,4 +93,4 @@ def test_three_ranks_that_are_killed_and_continued_by_two_equal_one_process(
     found, *found_tensors = results(tmp_path / "job", script, saved, 3, 2)
     assert 3 < len(validations) < 10  # It has stopped early, after the kill.
     assert found == validations
-    torch.testing.assert_close(found_tensors, tensors, atol=1e-5, rtol=1e-5)
+    torch.testing.assert_close(found_tensors, tensors, atol=1e-9, rtol=1e-9)
