@@ -169,7 +169,7 @@ def update_of_one_process(optimizer, clipping, skipped, start, end):
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("case", CASES, ids=str)
+@pytest.mark.parametrize("case", [recommended.in_its_suite(case) for case in CASES], ids=str)
 def test_a_case_trains_and_resumes(case, device, counted, tmp_path, monkeypatch, caplog):
     folder = hvd.broadcast_object(tmp_path)
     recommended.forget_warnings()

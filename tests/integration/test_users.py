@@ -66,6 +66,7 @@ def status(users: Users, user: str, *run: str) -> dict:
 
 
 @pytest.mark.needs("mpirun", "torch")
+@pytest.mark.slow
 def test_an_ordinary_user_follows_the_readme(users: Users) -> None:
     assert users.run("alice", "id", "-u").strip() == str(UIDS["alice"])
     users.run("alice", "test", "-w", ROOT / "hpc_dl", code=1)

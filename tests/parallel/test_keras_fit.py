@@ -32,8 +32,9 @@ from hpc_dl.keras.fitting.shares import ValidationShare, as_py_dataset
 
 pytestmark = [
     pytest.mark.system,
-    pytest.mark.ranks(2, backend=("tensorflow", "torch")),
-    pytest.mark.ranks(2, backend="jax", suite="slow"),
+    pytest.mark.ranks(2, backend="torch"),
+    # Tracing makes each fit slow on TensorFlow, so CI runs only the tests that name that backend.
+    pytest.mark.ranks(2, backend=("tensorflow", "jax"), suite="slow"),
     pytest.mark.ranks(1, 3, backend="torch", suite="slow"),
     pytest.mark.ranks(2, comm="horovod", backend="tensorflow", suite="slow"),
     pytest.mark.ranks(2, backend="torch", device="mock", suite="slow"),
@@ -81,6 +82,7 @@ def several_ranks():
     ("count", "global_batch"),
     [(62, False), (47, None), pytest.param(2, False, marks=pytest.mark.slow)],
 )
+@pytest.mark.ranks(2, backend="tensorflow")
 def test_arrays_of_any_length_equal_one_process(package, count, global_batch, device):
     package = package_or_skip(package)
     x, y = samples(count)
@@ -171,6 +173,7 @@ def test_a_custom_step_gets_its_inputs_as_in_one_process():
     assert_same_training(hvd.fit(make(), x, batch_size=7, **QUIET), expected)
 
 
+@pytest.mark.ranks(2, backend="tensorflow")
 def test_steps_are_those_of_one_process():
     size = hvd.size()
     x, y = samples(16 * size)
@@ -318,6 +321,7 @@ def batches_of(kind, package, count, batch_size, request):
         ),
     ],
 )
+@pytest.mark.ranks(2, backend="tensorflow")
 def test_dealt_batches_equal_one_process(package, kind, request, caplog, device):
     package = package_or_skip(package)
     if kind == "loader" and BACKEND != "torch":
@@ -452,6 +456,7 @@ def test_a_generator_may_fill_the_same_arrays_again():
     assert_same_training(hvd.fit(network(), batches(), **QUIET), network().fit(x, y, 4, **QUIET))
 
 
+@pytest.mark.ranks(2, backend="tensorflow")
 def test_an_error_of_the_data_ends_all_ranks_and_the_next_fit_works():
     x, y = samples(4, "float32")
 
@@ -725,6 +730,7 @@ def test_a_rollback_from_a_short_epoch_keeps_the_length_of_the_others(folder):
     assert lengths == [3, 3]
 
 
+@pytest.mark.ranks(2, backend="tensorflow")
 def test_an_unseeded_run_resumes_with_its_order(folder):
     def train(name, seed, crash=None):
         completed_fits.clear()
@@ -789,6 +795,7 @@ def test_bad_input_is_refused_before_the_first_step(folder):
     assert int(model.optimizer.iterations) == 0
 
 
+@pytest.mark.ranks(2, backend="tensorflow")
 def test_data_that_differs_between_ranks_is_refused():
     several_ranks()
     x, y = samples(16)

@@ -148,7 +148,13 @@ def update_of_one_process(optimizer, clipping, skipped, start, end):
 
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
-    "case", [case for case in CASES if (case.backend == "torch") == (BACKEND == "torch")], ids=str
+    "case",
+    [
+        recommended.in_its_suite(case)
+        for case in CASES
+        if (case.backend == "torch") == (BACKEND == "torch")
+    ],
+    ids=str,
 )
 def test_a_case_trains_and_resumes(case, tmp_path, monkeypatch, caplog):
     folder = hvd.broadcast_object(tmp_path)

@@ -70,6 +70,12 @@ class Case(SimpleNamespace):
         return (self.saved_step - 4, self.saved_step + 4) if self.precision == "float16" else ()
 
 
+def in_its_suite(case):
+    """Leave the rows of ``eden``, ``auto`` and rules to the slow suite, since they take longest."""
+    is_quick = case.compression in ("none", "bf16", "fp8")
+    return pytest.param(case, id=str(case), marks=[] if is_quick else pytest.mark.slow)
+
+
 def table(text):
     """Return the cases of a table whose first line names its columns."""
     header, *rows = (line.split() for line in text.strip().splitlines())
