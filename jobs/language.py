@@ -38,7 +38,7 @@ from hpc_dl.jobs.training.options import (
 )
 from hpc_dl.jobs.training.schedule import Cosine
 from hpc_dl.jobs.training.session import resumes_with
-from hpc_dl.observe.run_directory import SUMMARY
+from hpc_dl.runs.directory import SUMMARY
 from hpc_dl.strategies import make
 
 if TYPE_CHECKING:

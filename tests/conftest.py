@@ -16,8 +16,9 @@ import simulator.build
 from harness.components import require
 from harness.plugin import CONFIGURATION
 
-from hpc_dl.core import retries, run_identity
-from hpc_dl.core.stopping import stop_requests
+from hpc_dl.core import retries
+from hpc_dl.runs import identity
+from hpc_dl.stopping import stop_requests
 
 #: ``sim`` or ``gpu`` where the tests were asked to run on an accelerator.
 ACCELERATOR = os.environ.get(simulator.DEVICE, "")
@@ -80,7 +81,7 @@ def pytest_runtest_teardown() -> None:
     # A Checkpointer that a test has left open would otherwise save when pytest exits.
     if (unclosed := sys.modules.get("hpc_dl.checkpoint.saving.unclosed")) is not None:
         unclosed._calls.clear()
-    os.environ.pop(run_identity.CONTINUE_FROM, None)
+    os.environ.pop(identity.CONTINUE_FROM, None)
 
 
 class _Forgetful(dict[str, Any]):
@@ -91,9 +92,9 @@ class _Forgetful(dict[str, Any]):
 @pytest.fixture(autouse=True, scope="session")
 def _restarts_in_one_process() -> None:
     """Let tests imitate a new process with a new model, which would count as another trial."""
-    from hpc_dl.observe import identity
+    from hpc_dl.runs import admission
 
-    identity.trained_models = _Forgetful()
+    admission.trained_models = _Forgetful()
 
 
 @pytest.fixture(scope="module", autouse=True)

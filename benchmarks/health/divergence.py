@@ -29,7 +29,7 @@ from torch.distributed.fsdp import fully_shard
 
 import hpc_dl.torch as hvd
 from hpc_dl.checkpoint import Checkpointer
-from hpc_dl.core.launcher_env import find_launcher
+from hpc_dl.cluster.launcher_env import find_launcher
 from hpc_dl.data import ShardedSampler, digits
 from hpc_dl.observe.divergence import read_rollbacks
 

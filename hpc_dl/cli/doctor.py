@@ -20,9 +20,9 @@ from rich.markup import escape
 from rich.table import Table
 
 from hpc_dl import __version__
+from hpc_dl.cluster.gpu_errors import explain_gpu_error
+from hpc_dl.cluster.launcher_env import AS_HOROVOD, find_place
 from hpc_dl.core.framework_versions import SUPPORTED, release_of
-from hpc_dl.core.gpu_errors import explain_gpu_error
-from hpc_dl.core.launcher_env import AS_HOROVOD, find_place
 from hpc_dl.core.programs import program_output
 from hpc_dl.core.resources import cores
 from hpc_dl.errors import HpcDlError, MissingComponentError

@@ -20,8 +20,8 @@ from hpc_dl.cli.options import (
     read_host_options,
     step_timeout_option,
 )
-from hpc_dl.core.framework_variables import split_hosts
-from hpc_dl.core.launcher_env import (
+from hpc_dl.cluster.framework_variables import split_hosts
+from hpc_dl.cluster.launcher_env import (
     AS_HOROVOD,
     DEADLINE,
     ELASTIC_TIMEOUT,
@@ -33,10 +33,8 @@ from hpc_dl.core.launcher_env import (
     TIMELINE,
 )
 from hpc_dl.core.resources import cores
-from hpc_dl.core.run_files import SAVES
 from hpc_dl.core.text import plural
 from hpc_dl.errors import OptionError
-from hpc_dl.health.settings import CHOSEN_RUN, chosen_run
 from hpc_dl.launch.driver.allocation import Allocation, require_allocation, single_node_notice
 from hpc_dl.launch.driver.devices import count_gpus
 from hpc_dl.launch.driver.hostfile import assign_ranks
@@ -45,7 +43,9 @@ from hpc_dl.launch.driver.request import DEFAULT_RECOVERIES, Request, launch_wit
 from hpc_dl.launch.elastic.slots import choose_start, parse_limits
 from hpc_dl.launch.restarts.ending import write_ending
 from hpc_dl.launch.slurm.submission import label, new_run_name
-from hpc_dl.observe.run_directory import LAUNCHER
+from hpc_dl.runs.directory import LAUNCHER
+from hpc_dl.runs.identity import CHOSEN_RUN, chosen_run
+from hpc_dl.runs.run_files import SAVES
 from hpc_dl.torch_backend import DDP_BACKEND, NAME, check_autoload
 
 
@@ -67,7 +67,7 @@ def _run_variables(given: Path | None, script: str) -> dict[str, str]:
         script: The script's name, for the default directory, which the ranks create.
     """
     if given is not None:
-        from hpc_dl.observe.run_directory import make_run_folder  # This imports NumPy.
+        from hpc_dl.runs.directory import make_run_folder  # This imports NumPy.
 
         return {RUN_DIR: str(make_run_folder(given.absolute(), script, goes_on=True))}
     return {NEW_RUN_DIR: str(new_run_name(script).absolute())}

@@ -15,7 +15,7 @@ from typing import Any
 
 import click
 
-from hpc_dl.core.launcher_env import START_TIMEOUT
+from hpc_dl.cluster.launcher_env import START_TIMEOUT
 from hpc_dl.core.programs import program_output
 from hpc_dl.errors import OptionError
 from hpc_dl.torch_backend import NAME

@@ -13,7 +13,7 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
-from hpc_dl.core.launcher_env import STEP_TIMEOUT
+from hpc_dl.cluster.launcher_env import STEP_TIMEOUT
 from hpc_dl.errors import OptionError
 from hpc_dl.launch.driver.hostfile import read_host_list, read_hostfile
 

@@ -10,7 +10,7 @@ from hpc_dl.errors import MissingComponentError
 
 #: The modules that declare patches.
 MODULES = (
-    *("core.patches", "core.stopping.children", "health.instrumentation", "launch.rank.lightning"),
+    *("core.patches", "stopping.children", "health.instrumentation", "launch.rank.lightning"),
     *("torch.patches", "torch.sync.patches", "torch.parallel.patches", "torch.pipelining.patches"),
     *("launch.rank.attachment", "launch.rank.lightning_guard", "torch.lightning.patches"),
     *("tensorflow.patches", "keras.patches", "keras.callbacks.patches", "keras.jax.patches"),

@@ -23,14 +23,14 @@ from typing import Any
 import click
 import numpy as np
 
+from hpc_dl.cluster.framework_variables import LAUNCH_PORT, find_nodes
+from hpc_dl.cluster.launcher_env import RankPlacement, find_place, start_timeout
+from hpc_dl.cluster.step_meeting import variables_after_meeting
 from hpc_dl.comm.choice import choose
 from hpc_dl.comm.factory import make, start_mpi
 from hpc_dl.comm.protocol import Array, Communicator, Op
 from hpc_dl.comm.serial import SerialCommunicator
 from hpc_dl.core.averages import median
-from hpc_dl.core.framework_variables import LAUNCH_PORT, find_nodes
-from hpc_dl.core.launcher_env import RankPlacement, find_place, start_timeout
-from hpc_dl.core.step_meeting import variables_after_meeting
 from hpc_dl.core.text import list_ranks, plural
 from hpc_dl.errors import LaunchError, MissingComponentError, OptionError
 from hpc_dl.health import devices

@@ -63,8 +63,6 @@ from hpc_dl.observe.columns import Columns, read_columns
 from hpc_dl.observe.divergence import describe_divergence, read_rollbacks
 from hpc_dl.observe.heartbeat import Heartbeat, read_heartbeats
 from hpc_dl.observe.metrics import is_number
-from hpc_dl.observe.provenance import Start, read_starts
-from hpc_dl.observe.run_directory import METRICS, SUMMARY
 from hpc_dl.observe.step_times import Line
 from hpc_dl.observe.svg_charts import (
     MOST_CHARTS,
@@ -75,6 +73,8 @@ from hpc_dl.observe.svg_charts import (
     shorten,
     stacked_bar,
 )
+from hpc_dl.runs.directory import METRICS, SUMMARY
+from hpc_dl.runs.provenance import Start, read_starts
 
 #: The maximum number of ranks in the table. The slowest are shown.
 MOST_RANKS = 64

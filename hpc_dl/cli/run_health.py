@@ -8,7 +8,7 @@ from contextlib import suppress
 from itertools import pairwise
 from pathlib import Path
 
-from hpc_dl.core.framework_variables import expand_hosts
+from hpc_dl.cluster.framework_variables import expand_hosts
 from hpc_dl.core.text import size_text
 from hpc_dl.health.goodput import TRAINING, AllocatedPeriod, Goodput, Period, divide
 from hpc_dl.health.ledger import Ledger, read_ledgers
@@ -17,8 +17,8 @@ from hpc_dl.health.records import Hang, read_hangs
 from hpc_dl.health.restarts import read_restarts
 from hpc_dl.launch.slurm import record
 from hpc_dl.observe.heartbeat import read_run_position
-from hpc_dl.observe.provenance import read_starts
 from hpc_dl.observe.svg_charts import shorten
+from hpc_dl.runs.provenance import read_starts
 
 _STARTED = "started on "
 #: The maximum number of nodes whose memory is listed. The fullest are shown.

@@ -14,10 +14,10 @@ from hpc_dl.cli.run_status import (
     launched_status,
     task_state,
 )
-from hpc_dl.core.run_files import summary_of
 from hpc_dl.errors import DataError, HpcDlError, MissingComponentError, NoAnswerError
 from hpc_dl.launch.restarts.ending import FINISHED
 from hpc_dl.launch.slurm import arrays, record
+from hpc_dl.runs.run_files import summary_of
 
 
 def select_runs(names: Iterable[str]) -> list[Path]:

@@ -25,7 +25,6 @@ from hpc_dl.cli.run_health import (
 from hpc_dl.core.files import replace_file
 from hpc_dl.core.json_lines import parse_lines, parse_object, read_tails
 from hpc_dl.core.processes import start_time
-from hpc_dl.core.run_files import summary_of
 from hpc_dl.core.text import abridged, plural
 from hpc_dl.errors import DataError, LaunchError, OptionError
 from hpc_dl.health import ledger
@@ -39,9 +38,10 @@ from hpc_dl.observe import divergence
 from hpc_dl.observe.divergence import describe_divergence
 from hpc_dl.observe.heartbeat import POSITION, last_heartbeat, read_run_position
 from hpc_dl.observe.metrics import training_steps
-from hpc_dl.observe.provenance import read_starts
-from hpc_dl.observe.run_directory import END, LAUNCHER, METRICS, SUMMARY
 from hpc_dl.observe.step_times import read_last
+from hpc_dl.runs.directory import END, LAUNCHER, METRICS, SUMMARY
+from hpc_dl.runs.provenance import read_starts
+from hpc_dl.runs.run_files import summary_of
 
 #: The initial and the maximum interval for polling Slurm, in seconds.
 MIN_INTERVAL = 0.5

@@ -21,7 +21,7 @@ from hpc_dl.cli.options import given_options, host_options, read_host_options
 from hpc_dl.cli.output import console
 from hpc_dl.cli.run_status import job_statuses, wait_for
 from hpc_dl.cli.submit import SBATCH_OPTIONS, JobRequest, ScriptCommand, job_settings, submit_job
-from hpc_dl.core.launcher_env import RUN_DIR
+from hpc_dl.cluster.launcher_env import RUN_DIR
 from hpc_dl.core.text import plural
 from hpc_dl.errors import DataError, OptionError
 from hpc_dl.launch.driver.hostfile import assign_ranks, read_host_list
@@ -38,8 +38,8 @@ from hpc_dl.observe import make_run_folder
 from hpc_dl.observe.heartbeat import read_run_position
 from hpc_dl.observe.metrics import read_metrics, steps_over_epochs, training_steps
 from hpc_dl.observe.plots import check_matplotlib, scaling_chart
-from hpc_dl.observe.run_directory import METRICS
 from hpc_dl.observe.step_times import read_last
+from hpc_dl.runs.directory import METRICS
 from hpc_dl.sync.auto.step_recorder import VARIABLE
 
 #: The file that identifies the study, so that rerunning the command continues it.

@@ -5,8 +5,8 @@ import sys
 
 import click
 
+from hpc_dl.cluster.launcher_env import RANK, ROSTER, ROSTER_SECRET
 from hpc_dl.comm.tcp.member import Member
-from hpc_dl.core.launcher_env import RANK, ROSTER, ROSTER_SECRET
 from hpc_dl.errors import OptionError
 from hpc_dl.launch.elastic.starters import SERVER_MODULE
 from hpc_dl.launch.processes import process_environments

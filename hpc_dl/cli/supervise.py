@@ -7,7 +7,7 @@ from pathlib import Path
 import click
 
 from hpc_dl.cli.options import as_horovod_option, step_timeout_option
-from hpc_dl.core.launcher_env import AS_HOROVOD, HANG_TIMEOUT, RUN_DIR, STEP_TIMEOUT
+from hpc_dl.cluster.launcher_env import AS_HOROVOD, HANG_TIMEOUT, RUN_DIR, STEP_TIMEOUT
 from hpc_dl.errors import OptionError
 from hpc_dl.health.settings import DEFAULT_HANG_TIMEOUT, check_timeout
 from hpc_dl.launch.slurm.settings import Settings

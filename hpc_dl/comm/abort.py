@@ -14,11 +14,11 @@ from contextlib import suppress
 from functools import partial
 from types import TracebackType
 
-from hpc_dl.core.launcher_env import rank_label
+from hpc_dl.cluster.launcher_env import rank_label
 from hpc_dl.core.patches import on_uncaught_exit
-from hpc_dl.core.stopping import shutdown
-from hpc_dl.core.stopping.shutdown import before_end as before_end
-from hpc_dl.core.stopping.shutdown import end_job as end_job
+from hpc_dl.stopping import shutdown
+from hpc_dl.stopping.shutdown import before_end as before_end
+from hpc_dl.stopping.shutdown import end_job as end_job
 
 #: The process that has called `install`.
 _rank_process = 0

@@ -8,6 +8,7 @@ import dataclasses
 from collections.abc import Mapping
 from typing import Any
 
+from hpc_dl.cluster.launcher_env import rank_label
 from hpc_dl.compress.base import Compressor
 from hpc_dl.compress.scheme import (
     Scheme,
@@ -16,7 +17,6 @@ from hpc_dl.compress.scheme import (
     scheme_of,
     warmup,
 )
-from hpc_dl.core.launcher_env import rank_label
 from hpc_dl.core.plugins import Registry, typed_options, typed_value
 from hpc_dl.core.spec import Spec, check_options
 from hpc_dl.errors import OptionError

@@ -14,7 +14,7 @@ import threading
 from collections.abc import Callable
 from typing import Any
 
-from hpc_dl.core.launcher_env import find_place
+from hpc_dl.cluster.launcher_env import find_place
 
 log = logging.getLogger("hpc_dl.compress")
 #: Functions marked with ``called_by_loops`` that are not yet registered with numba.

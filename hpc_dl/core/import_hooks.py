@@ -27,7 +27,7 @@ def when_imported(name: str, hook: Callable[[ModuleType], None]) -> None:
 @cache
 def warn_on_first_rank(message: str) -> None:
     """Log a problem that all ranks share, once. Unlike ``warnings.warn``, this cannot raise."""
-    from hpc_dl.core.launcher_env import find_place  # It would slow down every `import torch`.
+    from hpc_dl.cluster.launcher_env import find_place  # It would slow down every `import torch`.
 
     if find_place().rank == 0:
         logging.getLogger("hpc_dl").warning(message)

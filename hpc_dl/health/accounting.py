@@ -14,8 +14,8 @@ from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
+from hpc_dl.cluster.launcher_env import ELASTIC, LAUNCHED, NEW_RUN_DIR, RUN_DIR, RankPlacement
 from hpc_dl.core.files import replace_file
-from hpc_dl.core.launcher_env import ELASTIC, LAUNCHED, NEW_RUN_DIR, RUN_DIR, RankPlacement
 from hpc_dl.core.peak_flops import PEAK_TFLOPS, peak_flops, positive_variable
 from hpc_dl.core.step_clock import REPORT, clock
 from hpc_dl.errors import OptionError

@@ -18,11 +18,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from hpc_dl.cluster.launcher_env import RUN_DIR, scheduled_job
 from hpc_dl.core.connection import AuthenticatedListener, Channel, encode_json
-from hpc_dl.core.launcher_env import RUN_DIR, scheduled_job
 from hpc_dl.core.resources import raise_open_file_limit
 from hpc_dl.core.text import plural
-from hpc_dl.core.verdict import send_verdict
 from hpc_dl.health.detector import STALL_SECONDS, WAIT_SECONDS, StallDetector, WaitDetector
 from hpc_dl.health.diagnosis import NodeReport, RankActivity, StackGroup, diagnose, format_stacks
 from hpc_dl.health.records import FOLDER, Hang
@@ -30,16 +29,15 @@ from hpc_dl.health.run_files import RunFiles
 from hpc_dl.health.settings import (
     ABANDON_TICKS,
     ADDRESS,
-    CHOSEN_RUN,
     MAY_SERVE,
     SECRET,
     TICK,
     TIMEOUT_SAMPLE,
-    chosen_run,
     hang_timeout,
-    run_directory,
     step_timeout,
 )
+from hpc_dl.runs.identity import CHOSEN_RUN, chosen_run, run_directory
+from hpc_dl.runs.verdict_socket import send_verdict
 
 #: The most status messages per second from all nodes together.
 MAX_STATUS_RATE = 500

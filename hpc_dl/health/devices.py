@@ -25,8 +25,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from hpc_dl.core.framework_variables import VISIBLE_DEVICES
-from hpc_dl.core.launcher_env import find_place
+from hpc_dl.cluster.framework_variables import VISIBLE_DEVICES
+from hpc_dl.cluster.launcher_env import find_place
 from hpc_dl.core.programs import run_program
 from hpc_dl.health import nvidia
 

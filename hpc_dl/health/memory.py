@@ -15,13 +15,13 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from hpc_dl.core import run_files
+from hpc_dl.cluster.launcher_env import NEW_RUN_DIR, RUN_DIR, SAVE_SIGNAL, find_place
 from hpc_dl.core.files import replace_file
-from hpc_dl.core.launcher_env import NEW_RUN_DIR, RUN_DIR, SAVE_SIGNAL, find_place
 from hpc_dl.core.processes import descendants
 from hpc_dl.core.text import size_text
 from hpc_dl.health import memory_usage
 from hpc_dl.health.memory_usage import ROOT, DeviceMemoryUsage, Limit
+from hpc_dl.runs import run_files
 
 MEMORY, OOM_KILL = Path("health", "memory.json"), Path(run_files.OOM_KILL)
 #: A node is near its limit above this fraction of it. It is also near it above the second fraction,

@@ -18,12 +18,13 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
+from hpc_dl.cluster.launcher_env import ROSTER, ROSTER_SECRET
 from hpc_dl.core import processes
-from hpc_dl.core.launcher_env import ROSTER, ROSTER_SECRET
 from hpc_dl.health.activity import Activity, MainThread, take_sample
 from hpc_dl.health.observers import NODE_OBSERVERS, Observers
 from hpc_dl.health.records import COORDINATOR, FOLDER
-from hpc_dl.health.settings import ADDRESS, SECRET, TICK, run_directory
+from hpc_dl.health.settings import ADDRESS, SECRET, TICK
+from hpc_dl.runs.identity import run_directory
 
 #: Seconds that a probe gets to describe its rank, before it is taken to be locked out by the GIL.
 _DETAILS_TIMEOUT = 2.0

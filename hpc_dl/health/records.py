@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Literal, NamedTuple
 
 from hpc_dl.core.json_lines import append_line, parse_fields, read_log
-from hpc_dl.core.run_files import HANGS
+from hpc_dl.runs.run_files import HANGS
 
 FOLDER = "health"
 #: Exists while the job is monitored. It holds the coordinator's address and secret, if the nodes

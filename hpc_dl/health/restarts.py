@@ -4,7 +4,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from hpc_dl.core.json_lines import parse_fields, read_log
-from hpc_dl.core.run_files import RESTARTS, record_or_summary
+from hpc_dl.runs.run_files import RESTARTS, record_or_summary
 
 
 class Restart(NamedTuple):

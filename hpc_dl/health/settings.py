@@ -1,15 +1,12 @@
 """The environment variables and intervals of the health monitor."""
 
 import math
-import os
 import signal
 from collections.abc import Mapping
-from contextlib import suppress
 from datetime import timedelta
-from pathlib import Path
 
-from hpc_dl.core.launcher_env import HANG_TIMEOUT as HANG_TIMEOUT
-from hpc_dl.core.launcher_env import NEW_RUN_DIR, RUN_DIR, STEP_TIMEOUT
+from hpc_dl.cluster.launcher_env import HANG_TIMEOUT as HANG_TIMEOUT
+from hpc_dl.cluster.launcher_env import STEP_TIMEOUT
 from hpc_dl.errors import OptionError
 
 #: 0 turns the monitor off.
@@ -17,9 +14,6 @@ ENABLED = "HPC_DL_MONITOR"
 #: The addresses and the secret of a coordinator that runs in the launcher.
 ADDRESS = "HPC_DL_MONITOR_ADDRESS"
 SECRET = "HPC_DL_MONITOR_SECRET"
-#: A file on the launcher's machine, in which the coordinator names the run directory that the
-#: script has chosen. It is set only if the launcher was given none.
-CHOSEN_RUN = "HPC_DL_CHOSEN_RUN_FILE"
 #: The name under which the ranks report that directory.
 RUN_SAMPLE = "the run directory"
 #: The name under which they report a ``timeout=`` of their own that exceeds the hang timeout.
@@ -89,18 +83,3 @@ def collective_timeout(environ: Mapping[str, str]) -> timedelta | None:
     if not hang_timeout(environ) or environ.get(ENABLED) == "0":
         return None
     return timedelta(days=24)  # Some backends keep the milliseconds in 32 bits.
-
-
-def run_directory(environ: Mapping[str, str]) -> Path | None:
-    """Return the job's run directory, which may not exist yet, or None if it has none."""
-    named = environ.get(RUN_DIR) or environ.get(NEW_RUN_DIR)
-    return Path(named).absolute() if named else None
-
-
-def chosen_run(environ: Mapping[str, str]) -> str:
-    """Return the run directory that the script has chosen instead of the default, if it has."""
-    if not environ.get(RUN_DIR):
-        with suppress(KeyError, OSError):
-            if os.lstat(environ[CHOSEN_RUN]).st_uid == os.geteuid():  # Anybody can write to /tmp.
-                return os.fsdecode(Path(environ[CHOSEN_RUN]).read_bytes())
-    return ""

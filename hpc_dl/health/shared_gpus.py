@@ -9,8 +9,8 @@ import os
 import socket
 from collections.abc import Mapping, MutableMapping
 
-from hpc_dl.core.framework_variables import VISIBLE_DEVICES
-from hpc_dl.core.launcher_env import SHARED_GPUS
+from hpc_dl.cluster.framework_variables import VISIBLE_DEVICES
+from hpc_dl.cluster.launcher_env import SHARED_GPUS
 from hpc_dl.core.text import plural
 from hpc_dl.health.devices import find_gpus
 

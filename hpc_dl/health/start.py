@@ -20,10 +20,10 @@ from datetime import timedelta
 from pathlib import Path
 from typing import NoReturn
 
+from hpc_dl.cluster.framework_variables import LAUNCH_PORT
+from hpc_dl.cluster.launcher_env import ATTACH, LAUNCH_SOCKET, ROSTER, RankPlacement, node_name
 from hpc_dl.core import processes
 from hpc_dl.core.files import anonymous_file
-from hpc_dl.core.framework_variables import LAUNCH_PORT
-from hpc_dl.core.launcher_env import ATTACH, LAUNCH_SOCKET, ROSTER, RankPlacement, node_name
 from hpc_dl.health import accounting, independent_ranks, instrumentation, probe, settings
 from hpc_dl.health.settings import (
     ADDRESS,

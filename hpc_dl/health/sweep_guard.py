@@ -10,9 +10,10 @@ from contextlib import suppress
 from functools import cache
 from pathlib import Path
 
-from hpc_dl.core.launcher_env import real_path
-from hpc_dl.core.sweep_task import SweepTask, current_task
-from hpc_dl.health.instrumentation import FileEvent, observed, watch_files, watch_steps
+from hpc_dl.cluster.launcher_env import real_path
+from hpc_dl.core.file_events import FileEvent
+from hpc_dl.health.instrumentation import observed, watch_files, watch_steps
+from hpc_dl.runs.sweep_task import SweepTask, current_task
 
 #: The formats of Keras and TensorFlow, whose steps are not counted. They hold only models.
 _MODEL_SUFFIXES = (".keras", ".h5", ".index")

@@ -13,7 +13,6 @@ from hpc_dl.checkpoint.parts.generators import fingerprint_of_state
 from hpc_dl.checkpoint.parts.keras_layers import without_layer_state
 from hpc_dl.checkpoint.parts.on_keras import model_variables, sync_variables
 from hpc_dl.checkpoint.ranks.coordination import all_maxima
-from hpc_dl.core.keras_api import is_keras2, keras_of
 from hpc_dl.errors import HpcDlError, MismatchError, OptionError, UnsupportedError
 from hpc_dl.keras.backend import NAME
 from hpc_dl.keras.callbacks.batches import digest_as_number
@@ -43,6 +42,7 @@ from hpc_dl.keras.fitting.shares import (
     worker_options,
 )
 from hpc_dl.keras.fitting.training import check_count
+from hpc_dl.training.keras_api import is_keras2, keras_of
 from hpc_dl.world import current, rank, size
 
 if TYPE_CHECKING:

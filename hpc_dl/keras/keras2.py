@@ -1,6 +1,6 @@
 """How Keras 2 (``tf_keras``) calls optimizers and callbacks, and which files it loads.
 
-``hpc_dl.core.keras_api`` has the differences in how the two versions keep their state.
+``hpc_dl.training.keras_api`` has the differences in how the two versions keep their state.
 """
 
 import contextlib
@@ -13,12 +13,17 @@ from typing import Any, Protocol
 import keras
 
 from hpc_dl.core.framework_versions import check_versions
-from hpc_dl.core.keras_api import build_optimizer, default_keras, is_legacy_optimizer, keras_version
 from hpc_dl.errors import UnsupportedError
 from hpc_dl.keras import backend
 from hpc_dl.keras.accumulation import ApplyStep
 from hpc_dl.keras.patches import reduce_evaluation_once
 from hpc_dl.keras.rank_weights import weigh
+from hpc_dl.training.keras_api import (
+    build_optimizer,
+    default_keras,
+    is_legacy_optimizer,
+    keras_version,
+)
 
 #: Gradients with their variables.
 Pairs = list[tuple[Any, Any]]

@@ -18,7 +18,10 @@ from hpc_dl.checkpoint.parts.keras_layers import (
 )
 from hpc_dl.checkpoint.parts.on_keras import build_optimizer, model_optimizers, trained_variables
 from hpc_dl.core.arrays.convert import is_keras_variable
-from hpc_dl.core.keras_api import (
+from hpc_dl.errors import MismatchError, UnsupportedError
+from hpc_dl.keras.backend import to_numpy
+from hpc_dl.keras.collectives import broadcast_variables
+from hpc_dl.training.keras_api import (
     inner_optimizer,
     is_keras2,
     is_optimizer_built,
@@ -29,9 +32,6 @@ from hpc_dl.core.keras_api import (
     sort_slots,
     step_counter,
 )
-from hpc_dl.errors import MismatchError, UnsupportedError
-from hpc_dl.keras.backend import to_numpy
-from hpc_dl.keras.collectives import broadcast_variables
 from hpc_dl.world import allgather_object, broadcast_object, global_process_set
 
 _ADAPTED = (

@@ -33,18 +33,9 @@ from weakref import WeakKeyDictionary
 import keras
 
 from hpc_dl.checkpoint.parts.on_keras import model_optimizers
+from hpc_dl.cluster.launcher_env import runs_as_horovod
 from hpc_dl.comm import Op
 from hpc_dl.compress import compatibility
-from hpc_dl.core.keras_api import (
-    build_optimizer,
-    inner_optimizer,
-    is_keras2,
-    is_optimizer,
-    learning_rate_variable,
-    optimized_variables,
-    optimizer_variables,
-)
-from hpc_dl.core.launcher_env import runs_as_horovod
 from hpc_dl.errors import OptionError, UnsupportedError
 from hpc_dl.keras.accumulation import Accumulation, AccumulationState, ApplyStep, BackwardPasses
 from hpc_dl.keras.backend import (
@@ -94,6 +85,15 @@ from hpc_dl.sync.options import (
 )
 from hpc_dl.sync.parameters import LocalVariables, local_weights
 from hpc_dl.sync.rank_state import rename_by_position
+from hpc_dl.training.keras_api import (
+    build_optimizer,
+    inner_optimizer,
+    is_keras2,
+    is_optimizer,
+    learning_rate_variable,
+    optimized_variables,
+    optimizer_variables,
+)
 from hpc_dl.world import ProcessSet, current, global_process_set
 
 if TYPE_CHECKING:

@@ -14,7 +14,7 @@ from typing import Any
 import keras
 
 from hpc_dl.checkpoint.parts.base import is_model_parallel
-from hpc_dl.core.launcher_env import runs_as_horovod
+from hpc_dl.cluster.launcher_env import runs_as_horovod
 from hpc_dl.core.patching import patch
 from hpc_dl.errors import UnsupportedError
 from hpc_dl.keras import backend

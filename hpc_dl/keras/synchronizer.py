@@ -9,7 +9,6 @@ import keras
 
 from hpc_dl.comm import Op
 from hpc_dl.core.heap import keep_free_heap
-from hpc_dl.core.keras_api import inner_optimizer, is_keras2, optimized_variables
 from hpc_dl.errors import OptionError
 from hpc_dl.keras.backend import NAME, adapter, device, outside_graph
 from hpc_dl.keras.onebit import SharedMomentum
@@ -20,6 +19,7 @@ from hpc_dl.sync.parameters import DeferredReplicaGuard
 from hpc_dl.sync.rank_state import CHOICE_KEY, rename_state_keys
 from hpc_dl.sync.reducer_cache import ReducerCache
 from hpc_dl.sync.zero.reduce_scatter import FindRows
+from hpc_dl.training.keras_api import inner_optimizer, is_keras2, optimized_variables
 from hpc_dl.world import Group
 
 

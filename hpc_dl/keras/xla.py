@@ -24,15 +24,6 @@ from typing import Any
 
 import tensorflow as tf
 
-from hpc_dl.core.keras_api import (
-    build_optimizer,
-    inner_optimizer,
-    is_keras2,
-    is_optimizer_built,
-    learning_rate_variable,
-    optimizer_variables,
-    variable_path,
-)
 from hpc_dl.keras.accumulation import ApplyStep
 from hpc_dl.keras.keras2 import update_result
 from hpc_dl.keras.optimizer import OptimizerWrapper, distributions_of
@@ -41,6 +32,15 @@ from hpc_dl.keras.rank_weights import LOSS_SCOPE, current_step, postponing_divis
 from hpc_dl.sync.parameters import unwrap_variable
 from hpc_dl.tensorflow.host import without_autograph
 from hpc_dl.tensorflow.xla import find_unsupported_node, noting_collectives
+from hpc_dl.training.keras_api import (
+    build_optimizer,
+    inner_optimizer,
+    is_keras2,
+    is_optimizer_built,
+    learning_rate_variable,
+    optimizer_variables,
+    variable_path,
+)
 from hpc_dl.world import global_process_set, is_initialized, rank
 
 log = logging.getLogger("hpc_dl")

@@ -12,12 +12,12 @@ from typing import BinaryIO
 
 import cloudpickle
 
-from hpc_dl.core.launcher_env import LAUNCH_SECRET, find_place
-from hpc_dl.core.signing import dumps, loads
+from hpc_dl.cluster.launcher_env import LAUNCH_SECRET, find_place
+from hpc_dl.cluster.signing import dumps, loads
 from hpc_dl.errors import LaunchError
 from hpc_dl.launch.driver.hosts import parse_hosts
 from hpc_dl.launch.driver.request import Request, launch
-from hpc_dl.observe import sources
+from hpc_dl.runs import sources
 
 
 def run[T](

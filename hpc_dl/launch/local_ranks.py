@@ -14,8 +14,8 @@ import time
 from collections import deque
 from collections.abc import Sequence
 
+from hpc_dl.cluster.launcher_env import LOCAL_RANK, LOCAL_ROSTER, LOCAL_SIZE, RANK, ROSTER_SECRET
 from hpc_dl.comm.tcp.roster import Roster
-from hpc_dl.core.launcher_env import LOCAL_RANK, LOCAL_ROSTER, LOCAL_SIZE, RANK, ROSTER_SECRET
 
 _FORWARDED = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 #: Seconds between SIGTERM and SIGKILL.

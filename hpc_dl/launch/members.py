@@ -16,8 +16,8 @@ from pathlib import Path
 
 import click
 
+from hpc_dl.cluster.launcher_env import DEFAULT_ELASTIC_TIMEOUT, RUN_DIR
 from hpc_dl.comm.tcp.roster import Roster
-from hpc_dl.core.launcher_env import DEFAULT_ELASTIC_TIMEOUT, RUN_DIR
 from hpc_dl.core.processes import is_stopped
 from hpc_dl.core.resources import raise_open_file_limit
 from hpc_dl.core.size_limits import IGNORE_SIZE_LIMITS, check_elastic, check_servers

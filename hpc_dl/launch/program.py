@@ -10,7 +10,7 @@ import sys
 from collections.abc import Sequence
 from functools import partial
 
-from hpc_dl.core.launcher_env import SAVE_SIGNAL
+from hpc_dl.cluster.launcher_env import SAVE_SIGNAL
 from hpc_dl.launch.processes import die_with_parent
 from hpc_dl.launch.protocol import ExitWithMessage
 

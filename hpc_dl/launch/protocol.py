@@ -14,7 +14,7 @@ from collections.abc import MutableMapping
 from dataclasses import asdict, dataclass, replace
 from typing import Literal, get_args
 
-from hpc_dl.core.launcher_env import LAUNCH_SOCKET
+from hpc_dl.cluster.launcher_env import LAUNCH_SOCKET
 from hpc_dl.launch.rank.keeper import STATUS_PREFIX
 
 Stream = Literal["stdout", "stderr"]

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 from hpc_dl.core.json_lines import parse_fields, parse_lines, parse_object, read_tails
 from hpc_dl.core.retries import retry, without_waiting
 from hpc_dl.observe.metrics import to_json
-from hpc_dl.observe.run_directory import METRICS
+from hpc_dl.runs.directory import METRICS
 
 log = logging.getLogger("hpc_dl")
 

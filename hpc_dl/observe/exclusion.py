@@ -5,7 +5,7 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
-from hpc_dl.core.launcher_env import RUN_DIR
+from hpc_dl.cluster.launcher_env import RUN_DIR
 from hpc_dl.observe.stragglers import SlowRank
 from hpc_dl.observe.write_queue import write_queue
 

@@ -16,9 +16,9 @@ from typing import Any
 from hpc_dl.core.step_clock import clock
 from hpc_dl.errors import DataError
 from hpc_dl.observe.metrics import MetricsWriter, StoredRecords, to_json, write_summary
-from hpc_dl.observe.run_directory import METRICS, SUMMARY
 from hpc_dl.observe.trackers import Trackers
 from hpc_dl.observe.write_queue import MAX_PENDING, write_queue
+from hpc_dl.runs.directory import METRICS, SUMMARY
 
 log = logging.getLogger("hpc_dl")
 

@@ -19,10 +19,10 @@ from hpc_dl.observe.divergence import NON_FINITE, describe_divergence, mark_non_
 from hpc_dl.observe.heartbeat import QueuedHeartbeatWriter, RunPositionWriter
 from hpc_dl.observe.metrics import StoredRecords, is_number, steps_over_epochs, to_json
 from hpc_dl.observe.progress import StepProgress, make_console
-from hpc_dl.observe.provenance import record_start, versions
 from hpc_dl.observe.recorder import Record, RunRecorder, make_summary
-from hpc_dl.observe.run_directory import SUMMARY, make_run_folder
 from hpc_dl.observe.write_queue import write_queue
+from hpc_dl.runs.directory import SUMMARY, make_run_folder
+from hpc_dl.runs.provenance import record_start, versions
 
 log = logging.getLogger("hpc_dl")
 #: The first `ALL_RECORDED` reports of a set of metrics are all recorded; later ones at most once

@@ -21,7 +21,7 @@ from enum import StrEnum
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
-from hpc_dl.core.stopping import shutdown
+from hpc_dl.stopping import shutdown
 
 log = logging.getLogger("hpc_dl")
 #: Seconds between two writes to a tracker. While it fails, the pause doubles up to the limit.

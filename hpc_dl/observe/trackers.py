@@ -18,11 +18,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from hpc_dl.core.launcher_env import TRACKERS
-from hpc_dl.core.stopping import shutdown
+from hpc_dl.cluster.launcher_env import TRACKERS
 from hpc_dl.errors import Interrupted, MissingComponentError, OptionError
 from hpc_dl.observe.metrics import is_number
 from hpc_dl.observe.tracker_process import EndStatus, Tracker, TrackerEntry, TrackerProcess
+from hpc_dl.stopping import shutdown
 
 log = logging.getLogger("hpc_dl")
 #: The variable that lists the enabled trackers, separated by commas.

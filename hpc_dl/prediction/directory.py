@@ -28,20 +28,19 @@ from hpc_dl.checkpoint.format.files import (
     write_durably,
 )
 from hpc_dl.checkpoint.storage.lock import Lock
-from hpc_dl.core import experiment
+from hpc_dl.cluster.launcher_env import real_path, scheduled_job
+from hpc_dl.core.file_events import unwatched_files
 from hpc_dl.core.files import PART, sync_folder
 from hpc_dl.core.json_lines import append_line, parse_object
-from hpc_dl.core.launcher_env import real_path, scheduled_job
-from hpc_dl.core.run_files import PREDICTED, SAVES
 from hpc_dl.errors import CheckpointError, OptionError
-from hpc_dl.health.instrumentation import unwatched_files
-from hpc_dl.health.settings import run_directory
-from hpc_dl.observe import identity
 from hpc_dl.prediction import journal, tables
 from hpc_dl.prediction.batches import Indexed
 from hpc_dl.prediction.journal import Piece
 from hpc_dl.prediction.outputs import Outputs, name_of
 from hpc_dl.prediction.team import Team
+from hpc_dl.runs import admission, experiment
+from hpc_dl.runs.identity import run_directory
+from hpc_dl.runs.run_files import PREDICTED, SAVES
 
 log = logging.getLogger("hpc_dl")
 
@@ -74,7 +73,7 @@ class Directory:
         to: The directory of the result.
         source: The batches.
         verify: Whether to compare the values of a stored batch with those of this start.
-        may_change: See `hpc_dl.observe.identity.accepted_patterns`.
+        may_change: See `hpc_dl.runs.admission.accepted_patterns`.
     """
 
     def __init__(
@@ -88,9 +87,9 @@ class Directory:
         self._batches = source.batches
         self._layout = {**source.layout, "batches": source.batches}
         self._verify = verify
-        self._may_change = identity.accepted_patterns(may_change)
+        self._may_change = admission.accepted_patterns(may_change)
         self._lock: Lock | None = None
-        self._verdict = identity.Verdict(experiment.Decision(), "", {})
+        self._verdict = admission.Admission(experiment.Decision(), "", {})
         self._found = _Found({}, [], False, "")
         self._pieces: list[Piece] = []
         self._has_noted_progress = False
@@ -136,7 +135,7 @@ class Directory:
         names = _list_pieces(folder) if is_complete else _list_pieces(self._work, folder)
         manifest = _read_manifest(folder / MANIFEST) if names or is_complete else {}
         where = self.path if is_complete else self._work
-        self._verdict = identity.judge(where, manifest.get("facts"), self._may_change)
+        self._verdict = admission.judge(where, manifest.get("facts"), self._may_change)
         if manifest and manifest["layout"] != self._layout:
             old, new = (_describe(x) for x in (manifest["layout"], self._layout))
             raise _refusal(where, f"had {old}, whereas this one has {new}")
@@ -255,10 +254,10 @@ class Directory:
     def _admit(self, kinds: dict[str, str]) -> None:
         decision, _, facts = self._verdict
         if self._found.is_complete:
-            identity.report_changes(self.path, decision)
+            admission.report_changes(self.path, decision)
             log.info("%s is already complete", self.path)
             return
-        identity.admit(self._work, decision, facts)
+        admission.admit(self._work, decision, facts)
         manifest = {
             "format": FORMAT,
             "layout": self._layout,

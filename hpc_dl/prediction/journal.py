@@ -19,9 +19,9 @@ import pyarrow as pa
 import xxhash
 
 from hpc_dl.checkpoint.format.files import OpenFile, on_disk
+from hpc_dl.core.file_events import unwatched_files
 from hpc_dl.core.files import sync_folder
 from hpc_dl.errors import CheckpointError
-from hpc_dl.health.instrumentation import unwatched_files
 from hpc_dl.prediction.outputs import Outputs, size_of
 from hpc_dl.prediction.tables import schema_bytes, to_table
 

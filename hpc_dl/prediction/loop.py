@@ -17,8 +17,8 @@ import xxhash
 from hpc_dl import world
 from hpc_dl.checkpoint.scheduling.save_scheduler import is_limit_extended, steps_to_next_exchange
 from hpc_dl.checkpoint.scheduling.stop import Reason, StopWatcher, active_watcher, exit_stopped
+from hpc_dl.cluster.launcher_env import find_deadline
 from hpc_dl.comm.protocol import Array
-from hpc_dl.core.launcher_env import find_deadline
 from hpc_dl.core.lazy import require
 from hpc_dl.errors import DataError, HpcDlError, OptionError
 from hpc_dl.health import probe

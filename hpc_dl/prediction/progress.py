@@ -4,9 +4,9 @@ import os
 import time
 from contextlib import suppress
 
-from hpc_dl.health.instrumentation import unwatched_files
-from hpc_dl.health.settings import run_directory
+from hpc_dl.core.file_events import unwatched_files
 from hpc_dl.observe.heartbeat import RunPositionWriter
+from hpc_dl.runs.identity import run_directory
 
 
 class PredictionProgress:

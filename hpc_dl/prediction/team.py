@@ -5,10 +5,10 @@ from typing import Any, TypeVar
 
 import numpy as np
 
+from hpc_dl.cluster.signing import dumps
 from hpc_dl.comm.protocol import Array, Op
-from hpc_dl.core.signing import dumps
+from hpc_dl.core.file_events import unwatched_files
 from hpc_dl.errors import HpcDlError
-from hpc_dl.health.instrumentation import unwatched_files
 from hpc_dl.world import CallSignature, Group
 from hpc_dl.world.calls import broadcast_bytes
 from hpc_dl.world.devices import load_object

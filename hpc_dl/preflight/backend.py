@@ -9,8 +9,8 @@ from importlib.machinery import PathFinder
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from hpc_dl.cluster.launcher_env import COMM
 from hpc_dl.comm.choice import horovod_problem, installed_horovod
-from hpc_dl.core.launcher_env import COMM
 
 #: Packages that communicate through ``torch.distributed``.
 _TORCH = {"torch", "lightning", "pytorch_lightning", "transformers", "accelerate", "deepspeed"}

@@ -10,10 +10,10 @@ from pathlib import Path
 
 import click
 
-from hpc_dl.core.run_files import EXCLUDED
 from hpc_dl.core.text import shortened
 from hpc_dl.launch.rank import outcome
 from hpc_dl.preflight.nodes import Problems, skippable
+from hpc_dl.runs.run_files import EXCLUDED
 
 #: The maximum number of nodes, or of distinct findings, to list in the log.
 MAX_NODES_SHOWN = 64

@@ -7,7 +7,7 @@ the strategy's name.
 from collections.abc import Mapping
 from dataclasses import fields
 
-from hpc_dl.core.launcher_env import rank_label
+from hpc_dl.cluster.launcher_env import rank_label
 from hpc_dl.core.plugins import Registry, typed_options
 from hpc_dl.core.spec import check_options
 from hpc_dl.errors import OptionError

@@ -9,14 +9,13 @@ from typing import Any, NoReturn
 
 import numpy as np
 
+from hpc_dl.cluster.launcher_env import REHEARSAL
 from hpc_dl.comm import Op, Work
 from hpc_dl.comm.base import BaseCommunicator, warn_once
 from hpc_dl.comm.protocol import Array, FaultTolerant, stays_alone
 from hpc_dl.compress import Policy
 from hpc_dl.compress.compatibility import check_error_feedback, family_of
 from hpc_dl.compress.policy import without_default_warmups
-from hpc_dl.core.launcher_env import REHEARSAL
-from hpc_dl.core.samplers import note_sample_count
 from hpc_dl.core.text import list_ranks
 from hpc_dl.errors import MismatchError, OptionError, UnsupportedError
 from hpc_dl.strategies import flat
@@ -47,6 +46,7 @@ from hpc_dl.sync.chunks import Chunks
 from hpc_dl.sync.options import GradientOptions
 from hpc_dl.sync.parameters import ParameterSpec, check_parameters
 from hpc_dl.sync.traffic import sum_traffic
+from hpc_dl.training.samplers import note_sample_count
 from hpc_dl.world import CallSignature, Group, ProcessSet, current
 
 log = logging.getLogger("hpc_dl.strategies")

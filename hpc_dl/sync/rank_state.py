@@ -9,8 +9,8 @@ from typing import Any
 import numpy as np
 
 from hpc_dl.comm.protocol import Array, Op
-from hpc_dl.core.compiled_names import renamed_like
 from hpc_dl.errors import OptionError
+from hpc_dl.training.compiled_names import renamed_like
 
 #: Compression state by parameter: ``saved[name]["residual"]`` is flat and has the parameter's size.
 Saved = dict[str, dict[str, Array]]

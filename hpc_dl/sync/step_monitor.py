@@ -21,13 +21,13 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from hpc_dl.cluster.launcher_env import EXCLUDE_SLOW, node_name
 from hpc_dl.comm import Communicator, Op
 from hpc_dl.comm.base import BaseCommunicator
 from hpc_dl.comm.protocol import FEW_RANKS
 from hpc_dl.comm.small_collectives import prefers_allgather
 from hpc_dl.comm.streams import is_resident, seconds_of
 from hpc_dl.core.averages import median
-from hpc_dl.core.launcher_env import EXCLUDE_SLOW, node_name
 from hpc_dl.core.network import neighbour_pairs
 from hpc_dl.core.step_clock import StepTimes, clock
 from hpc_dl.errors import OptionError

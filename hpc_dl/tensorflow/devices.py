@@ -7,9 +7,9 @@ from typing import Any
 
 import tensorflow as tf
 
+from hpc_dl.cluster.launcher_env import COMM, SHARED_GPUS
 from hpc_dl.comm.base import warn_once
 from hpc_dl.comm.cuda_builds import check_unseen_gpus, warn_of_clashing_libraries
-from hpc_dl.core.launcher_env import COMM, SHARED_GPUS
 from hpc_dl.errors import LaunchError
 from hpc_dl.sync.parameters import unwrap_variable
 from hpc_dl.world import Group, current

@@ -39,9 +39,9 @@ from typing import Any, NamedTuple
 
 from hpc_dl.checkpoint.format import files as checkpoint_files
 from hpc_dl.checkpoint.saving.save import RankShare
+from hpc_dl.cluster.launcher_env import ELASTIC, EXPECTED_SIZE, RANK, ROSTER
 from hpc_dl.comm.tcp.member import Member
 from hpc_dl.core import files
-from hpc_dl.core.launcher_env import ELASTIC, EXPECTED_SIZE, RANK, ROSTER
 from hpc_dl.errors import HpcDlError, OptionError
 from hpc_dl.launch.processes import process_environments
 from hpc_dl.strategies.messages import MessageChannel

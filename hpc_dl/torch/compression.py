@@ -7,8 +7,8 @@ from typing import Any, ClassVar
 
 import torch
 
-from hpc_dl.core.dynamo import inlined
 from hpc_dl.sync.options import CastTable
+from hpc_dl.training.dynamo import inlined
 
 
 class Compressor:

@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING, Any
 import torch
 import torch.distributed as dist
 
+from hpc_dl.cluster.launcher_env import find_place
 from hpc_dl.comm.torch.json_gather import allgather_json
 from hpc_dl.comm.torch.store import gather, job_of
 from hpc_dl.core.arrays.gpus import gpu_type
 from hpc_dl.core.framework_versions import require_version
-from hpc_dl.core.launcher_env import find_place
 from hpc_dl.core.text import plural
 from hpc_dl.errors import (
     MismatchError,

@@ -25,7 +25,6 @@ import torch
 
 from hpc_dl.comm import Op
 from hpc_dl.core.arrays import from_host
-from hpc_dl.core.dynamo import note_unknown_length
 from hpc_dl.torch.batch_statistics import moments_on_cpu
 from hpc_dl.torch.derivatives import NONLINEAR, check_scattered_gradient, nonlinear_gradient
 from hpc_dl.torch.memory import buffer_of_copy, contiguous_copy
@@ -35,6 +34,7 @@ from hpc_dl.torch.patches import (
     register_collective,
     traces_scalars,
 )
+from hpc_dl.training.dynamo import note_unknown_length
 from hpc_dl.world import ProcessSet, current
 from hpc_dl.world import collectives as shared
 from hpc_dl.world.collectives import GradientCollectives, ScaleFactors

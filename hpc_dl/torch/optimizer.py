@@ -19,7 +19,6 @@ import torch
 from hpc_dl.comm import Op
 from hpc_dl.core.arrays import host_view
 from hpc_dl.core.arrays.gpus import refuse_capture
-from hpc_dl.core.dynamo import calls_user_code
 from hpc_dl.errors import OptionError, UnsupportedError
 from hpc_dl.sync import Saved, Traffic, state_of_rank
 from hpc_dl.sync.options import (
@@ -51,6 +50,7 @@ from hpc_dl.torch.parameters import (
 from hpc_dl.torch.patches import keep_compiling
 from hpc_dl.torch.sync.replicas import identify_parameters, note_wrapped
 from hpc_dl.torch.sync.synchronizer import GradientSynchronizer, synchronizers_of
+from hpc_dl.training.dynamo import calls_user_code
 from hpc_dl.world import ProcessSet, global_process_set
 
 if TYPE_CHECKING:

@@ -17,9 +17,9 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from hpc_dl.core.arrays.gpus import gpu_module, has_streams
-from hpc_dl.core.dynamo import apply_rule, calls_user_code
 from hpc_dl.core.patches import apply_dynamo_rules, run_final_callbacks
 from hpc_dl.core.patching import patch
+from hpc_dl.training.dynamo import apply_rule, calls_user_code
 
 if TYPE_CHECKING:
     from hpc_dl.sync.optimizer_compression import OptimizerCompression

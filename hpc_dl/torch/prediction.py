@@ -14,7 +14,6 @@ from torch.utils import data
 from hpc_dl import prediction
 from hpc_dl.comm.protocol import Array
 from hpc_dl.core.arrays import host_view, is_host_device, torch_view
-from hpc_dl.core.samplers import number_loader
 from hpc_dl.errors import OptionError
 from hpc_dl.prediction import Batch, Indexed, Stream
 from hpc_dl.prediction.batches import batch_seed
@@ -24,6 +23,7 @@ from hpc_dl.torch.loading.draws import plain
 from hpc_dl.torch.loading.in_memory import has_default_collation, read_rows
 from hpc_dl.torch.loading.seeds import RandomStates, derive_seed
 from hpc_dl.torch.loading.workers import torch_loader
+from hpc_dl.training.samplers import number_loader
 
 #: The arguments of torch's loader that may reorder or drop samples, with their harmless values.
 _REFUSED = {

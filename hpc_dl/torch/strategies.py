@@ -26,7 +26,6 @@ from hpc_dl.compress import Policy, Segment, Unit
 from hpc_dl.compress.device import has_kernels
 from hpc_dl.core.arrays import host_view, is_device_tensor, torch_view
 from hpc_dl.core.arrays.gpus import refuse_capture
-from hpc_dl.core.dynamo import calls_user_code
 from hpc_dl.core.patches import at_end_of_backward
 from hpc_dl.errors import MismatchError, OptionError, UnsupportedError
 from hpc_dl.strategies import Piece, Place, StepResult, Strategy, Travels, flat
@@ -59,6 +58,7 @@ from hpc_dl.torch.sync.chunk_hooks import ChunkHooks, Gradients, can_hook
 from hpc_dl.torch.sync.patches import split_compiled_graphs
 from hpc_dl.torch.sync.replicas import normalization_layers
 from hpc_dl.torch.sync.synchronizer import synchronizers_of
+from hpc_dl.training.dynamo import calls_user_code
 from hpc_dl.world import ProcessSet, current
 
 #: The names of a strategy's global state in the optimizer's state of each parameter.

@@ -14,11 +14,11 @@ from torch.compiler import is_dynamo_compiling
 from torch.nn.modules.batchnorm import _BatchNorm
 
 from hpc_dl.comm import Op
-from hpc_dl.core.dynamo import inlined
-from hpc_dl.core.shares import in_hand
 from hpc_dl.torch.batch_statistics import moments_on_cpu
 from hpc_dl.torch.collectives import allreduce, allreduce_
 from hpc_dl.torch.patches import constant_when_compiled
+from hpc_dl.training.dynamo import inlined
+from hpc_dl.training.shares import in_hand
 from hpc_dl.world import ProcessSet, global_process_set, is_initialized
 from hpc_dl.world.collectives import GradientCollectives, sum_in_step
 

@@ -15,8 +15,8 @@ from hpc_dl.checkpoint.ranks.coordination import RanksOverCollectives
 from hpc_dl.checkpoint.script_checks.constants import Change, Constants
 from hpc_dl.checkpoint.script_checks.resume import Resume
 from hpc_dl.checkpoint.state.tracked import TrackedObjects
-from hpc_dl.core.experiment import Decision
 from hpc_dl.errors import CheckpointError
+from hpc_dl.runs.experiment import Decision
 from hpc_dl.world import current
 
 

@@ -10,11 +10,11 @@ import torch
 from torch.compiler import is_dynamo_compiling
 
 from hpc_dl.comm import Op
-from hpc_dl.core.dynamo import inlined
-from hpc_dl.core.shares import in_hand
 from hpc_dl.errors import OptionError
 from hpc_dl.torch.collectives import allreduce
 from hpc_dl.torch.sync_batch_norm import has_float64
+from hpc_dl.training.dynamo import inlined
+from hpc_dl.training.shares import in_hand
 
 Tensor = torch.Tensor
 #: The autograd nodes through which a loss divides its sum by a count, and is then combined.

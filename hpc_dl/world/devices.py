@@ -7,10 +7,10 @@ import threading
 from dataclasses import dataclass
 from typing import Any
 
+from hpc_dl.cluster.signing import loads
 from hpc_dl.core.arrays import gpu_module, gpu_type
 from hpc_dl.core.arrays.gpus import has_context, used_device
 from hpc_dl.core.patches import initialize_cuda_first, is_choosing_device
-from hpc_dl.core.signing import loads
 
 
 @dataclass

@@ -8,9 +8,9 @@ from typing import NamedTuple
 
 import numpy as np
 
+from hpc_dl.cluster.launcher_env import DEFAULT_ELASTIC_TIMEOUT, ELASTIC, ELASTIC_TIMEOUT
 from hpc_dl.comm import Communicator
 from hpc_dl.comm.elastic.communicator import ElasticCommunicator
-from hpc_dl.core.launcher_env import DEFAULT_ELASTIC_TIMEOUT, ELASTIC, ELASTIC_TIMEOUT
 from hpc_dl.core.text import plural
 from hpc_dl.errors import TooFewRanksError
 from hpc_dl.world.group import as_elastic

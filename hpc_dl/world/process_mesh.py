@@ -8,9 +8,9 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from hpc_dl.core.dynamo import inlined
-from hpc_dl.core.launcher_env import find_place
+from hpc_dl.cluster.launcher_env import find_place
 from hpc_dl.errors import UnsupportedError
+from hpc_dl.training.dynamo import inlined
 from hpc_dl.world.calls import CallSignature
 from hpc_dl.world.collectives import allgather_object
 from hpc_dl.world.layout import Layout, check_layout

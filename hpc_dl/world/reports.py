@@ -8,8 +8,8 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, SupportsIndex
 
+from hpc_dl.cluster.launcher_env import NEW_RUN_DIR, RUN_DIR, find_place
 from hpc_dl.comm import abort as job_abort
-from hpc_dl.core.launcher_env import NEW_RUN_DIR, RUN_DIR, find_place
 from hpc_dl.core.lazy import is_instance
 from hpc_dl.errors import Interrupted
 from hpc_dl.world.state import current, is_initialized

@@ -3,9 +3,9 @@
 import logging
 import os
 
+from hpc_dl.cluster.framework_variables import VISIBLE_DEVICES
+from hpc_dl.cluster.launcher_env import EXPECTED_SIZE, ROSTER, SHARED_GPUS
 from hpc_dl.comm import Communicator
-from hpc_dl.core.framework_variables import VISIBLE_DEVICES
-from hpc_dl.core.launcher_env import EXPECTED_SIZE, ROSTER, SHARED_GPUS
 from hpc_dl.health import shared_gpus
 from hpc_dl.world.calls import allgather_text
 

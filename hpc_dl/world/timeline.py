@@ -11,10 +11,10 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from hpc_dl.cluster.launcher_env import TIMELINE, node_name
 from hpc_dl.comm import Communicator
 from hpc_dl.comm.protocol import Array, FaultTolerant
 from hpc_dl.comm.small_collectives import max_over_ranks, sum_over_ranks
-from hpc_dl.core.launcher_env import TIMELINE, node_name
 from hpc_dl.core.step_clock import EventLog, clock
 from hpc_dl.errors import OptionError, UnsupportedError
 from hpc_dl.observe import trace_file

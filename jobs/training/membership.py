@@ -1,8 +1,8 @@
 """Query the membership of an elastic job from a training loop."""
 
 from hpc_dl import world
+from hpc_dl.cluster.launcher_env import find_launcher
 from hpc_dl.comm.elastic.communicator import ElasticCommunicator
-from hpc_dl.core.launcher_env import find_launcher
 from hpc_dl.world.group import as_elastic
 
 

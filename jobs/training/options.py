@@ -13,10 +13,10 @@ import click
 
 from hpc_dl.checkpoint.divergence.detection import ACTIONS
 from hpc_dl.checkpoint.node_local.redundancy import parse_scheme
+from hpc_dl.cluster.launcher_env import RUN_DIR, find_launcher, was_started_before
 from hpc_dl.comm.abort import end_job
 from hpc_dl.comm.cuda_builds import import_torch_before_keras
 from hpc_dl.compress import policy_of
-from hpc_dl.core.launcher_env import RUN_DIR, find_launcher, was_started_before
 from hpc_dl.data.sampling.batch_split import parse_balance
 from hpc_dl.errors import (
     CheckpointError,

@@ -10,8 +10,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from hpc_dl.core.skip_list import SkipList
 from hpc_dl.data import ShardedSampler
+from hpc_dl.training.skip_list import SkipList
 
 log = logging.getLogger("hpc_dl")
 Array = NDArray[np.float64]

@@ -10,7 +10,7 @@ import pytest
 from harness.components import missing
 from slurm_cluster import Cluster
 
-from hpc_dl.core.run_files import RESTARTS
+from hpc_dl.runs.run_files import RESTARTS
 
 pytestmark = [pytest.mark.system, pytest.mark.needs("slurm")]
 
@@ -126,7 +126,7 @@ def test_the_task_map_of_pals_is_read(cluster: Cluster) -> None:
     if "cray_shasta" not in (listed := cluster.run(["srun", "--mpi=list"])).stdout + listed.stderr:
         missing("this Slurm has no cray_shasta plugin; put one that has it first on PATH")
     read = (
-        "import os; from hpc_dl.core.task_map import _read_apinfo; "
+        "import os; from hpc_dl.cluster.task_map import _read_apinfo; "
         "print(*_read_apinfo(os.environ['PALS_APINFO']))"
     )
     step = ["--nodelist=h1,h2", "--ntasks=3", "--distribution=cyclic", "--mpi=cray_shasta"]

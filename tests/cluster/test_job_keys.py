@@ -82,7 +82,7 @@ from hpc_dl import world
 world.init_framework("torch")
 assert world.allgather_object(world.rank()) == [0, 1]
 try:
-    from hpc_dl.core.signing import job_key
+    from hpc_dl.cluster.signing import job_key
 except ImportError:  # in release 0.5.0, which is the control
     job_key = bytes
 open(f"key.{world.rank()}", "w").write(job_key().hex() or "none")

@@ -94,7 +94,7 @@ def test_the_hold_of_a_plain_job_at_that_limit_is_explained(
 @pytest.mark.parametrize("mpi", ["pmi2", "pmix"])
 def test_ranks_know_their_node_by_its_name_in_slurm(cluster: Cluster, mpi: str) -> None:
     source = (
-        "import socket; from hpc_dl.core.launcher_env import find_place\n"
+        "import socket; from hpc_dl.cluster.launcher_env import find_place\n"
         "print(find_place().rank, find_place().node, socket.gethostname())"
     )
     srun = ("srun", "--partition=renamed", "--nodes=3", f"--mpi={mpi}")

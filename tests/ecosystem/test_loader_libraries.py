@@ -14,7 +14,7 @@ from torch.utils import data
 
 import hpc_dl.torch as hvd
 from hpc_dl.checkpoint import Checkpointer
-from hpc_dl.core import omissions
+from hpc_dl.training import omissions
 
 pytestmark = [
     pytest.mark.slow,

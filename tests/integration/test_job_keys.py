@@ -14,8 +14,8 @@ from launcher_variables import LAUNCHER_VARIABLES
 from two_jobs import result
 from waiting import wait_until
 
-from hpc_dl.core.framework_variables import NETWORK_VARIABLES
-from hpc_dl.core.launcher_env import SUPERVISOR_SECRET
+from hpc_dl.cluster.framework_variables import NETWORK_VARIABLES
+from hpc_dl.cluster.launcher_env import SUPERVISOR_SECRET
 from hpc_dl.launch.driver.mpirun import find_mpirun, start_environment
 from hpc_dl.launch.ports import free_port
 
@@ -204,7 +204,7 @@ def test_torchrun_restarts_ranks_during_and_after_the_rendezvous(
 KEYS = """
 import json, sys
 from hpc_dl import world
-from hpc_dl.core.signing import job_key
+from hpc_dl.cluster.signing import job_key
 
 if sys.argv[1] == "horovod alone":
     import horovod.torch
@@ -260,7 +260,7 @@ import json, os
 from pathlib import Path
 from job_sockets import ancestors
 from hpc_dl import world
-from hpc_dl.core.signing import job_key
+from hpc_dl.cluster.signing import job_key
 
 world.init_framework()
 pids = [os.getpid(), *ancestors(below=int(os.environ["TEST_PID"]))]

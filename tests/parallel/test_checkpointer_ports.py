@@ -7,8 +7,8 @@ import torch
 
 import hpc_dl.torch as hvd
 from hpc_dl.checkpoint import Checkpointer
-from hpc_dl.core import omissions
 from hpc_dl.errors import MismatchError, OptionError
+from hpc_dl.training import omissions
 
 pytestmark = [pytest.mark.ranks(2), pytest.mark.ranks(2, device="sim", suite="system")]
 

@@ -11,8 +11,8 @@ import torch.distributed as dist
 
 import hpc_dl.torch as hvd
 from hpc_dl.checkpoint import Checkpointer
-from hpc_dl.core import omissions
 from hpc_dl.errors import CheckpointError
+from hpc_dl.training import omissions
 
 pytestmark = [pytest.mark.ranks(2), pytest.mark.ranks(1, 3, suite="slow")]
 

@@ -14,9 +14,9 @@ from torch.utils import data
 
 import hpc_dl.torch as hvd
 from hpc_dl.checkpoint import Checkpointer
-from hpc_dl.core import omissions
 from hpc_dl.data import ShardedSampler
 from hpc_dl.errors import OptionError
+from hpc_dl.training import omissions
 
 pytestmark = [
     pytest.mark.ranks(2),

@@ -24,11 +24,11 @@ from keras_fitting import (
 from keras_training import BACKEND, equal_on_all_ranks
 
 import hpc_dl.keras as hvd
-from hpc_dl.core import omissions
 from hpc_dl.errors import MismatchError, OptionError, UnsupportedError
 from hpc_dl.keras.callbacks.resume import completed_fits
 from hpc_dl.keras.fitting import dealing
 from hpc_dl.keras.fitting.shares import ValidationShare, as_py_dataset
+from hpc_dl.training import omissions
 
 pytestmark = [
     pytest.mark.system,

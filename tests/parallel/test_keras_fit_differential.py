@@ -16,9 +16,9 @@ from keras_programs import PROGRAMS, WITHOUT_KERAS2, recorder
 from keras_training import BACKEND, equal_on_all_ranks
 
 import hpc_dl.keras as hvd
-from hpc_dl.core import omissions
 from hpc_dl.errors import OptionError
 from hpc_dl.keras.backend import to_numpy
+from hpc_dl.training import omissions
 
 pytestmark = [
     pytest.mark.system,

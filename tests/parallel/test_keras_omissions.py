@@ -10,8 +10,8 @@ from keras_training import BACKEND, furthest
 
 import hpc_dl.keras as hvd
 from hpc_dl.checkpoint import Checkpointer, CheckpointError
-from hpc_dl.core import omissions
 from hpc_dl.keras.callbacks.resume import completed_fits
+from hpc_dl.training import omissions
 
 pytestmark = [
     pytest.mark.system,

@@ -9,9 +9,9 @@ import tf_keras
 import hpc_dl.keras as hvd
 import hpc_dl.tensorflow.keras
 from hpc_dl.checkpoint import Checkpointer
-from hpc_dl.core.keras_api import build_optimizer, keras_version, optimizer_variables
-from hpc_dl.core.launcher_env import AS_HOROVOD
+from hpc_dl.cluster.launcher_env import AS_HOROVOD
 from hpc_dl.errors import MismatchError, OptionError, UnsupportedError
+from hpc_dl.training.keras_api import build_optimizer, keras_version, optimizer_variables
 
 pytestmark = [
     pytest.mark.slow,

@@ -12,9 +12,9 @@ from torch.optim.lr_scheduler import LambdaLR
 
 import hpc_dl.torch as hvd
 from hpc_dl.checkpoint import Checkpointer, CheckpointError
-from hpc_dl.core import omissions
 from hpc_dl.data import ShardedSampler
 from hpc_dl.health.instrumentation import watch_steps
+from hpc_dl.training import omissions
 
 pytestmark = [pytest.mark.ranks(2), pytest.mark.ranks(2, device=("sim", "mock"), suite="slow")]
 

@@ -5,7 +5,7 @@ import pickle
 import pytest
 
 from hpc_dl import world
-from hpc_dl.core.signing import job_key
+from hpc_dl.cluster.signing import job_key
 from hpc_dl.errors import HpcDlError
 from hpc_dl.world import collectives
 

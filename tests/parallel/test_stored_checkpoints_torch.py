@@ -11,7 +11,7 @@ from stored_training import BATCH, SAVED_STEP, VALUES, Training
 
 import hpc_dl.torch as hvd
 from hpc_dl.checkpoint import Checkpointer, Store
-from hpc_dl.observe.identity import saved_command
+from hpc_dl.runs.admission import saved_command
 
 pytestmark = [
     pytest.mark.ranks(2),

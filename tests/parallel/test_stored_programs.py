@@ -11,7 +11,7 @@ from stored_programs import PROGRAMS, STORED, X, predict, read_prediction
 
 from hpc_dl import world
 from hpc_dl.checkpoint import Store
-from hpc_dl.observe.identity import saved_command
+from hpc_dl.runs.admission import saved_command
 
 pytestmark = pytest.mark.system
 

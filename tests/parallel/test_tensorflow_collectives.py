@@ -13,7 +13,7 @@ import tensorflow as tf
 from tensorflow.python.ops.op_selector import get_backward_walk_ops
 
 import hpc_dl.tensorflow as hvd
-from hpc_dl.core.launcher_env import AS_HOROVOD
+from hpc_dl.cluster.launcher_env import AS_HOROVOD
 from hpc_dl.errors import MismatchError, OptionError, UnsupportedError
 from hpc_dl.tensorflow import collectives, fusion
 

@@ -13,7 +13,7 @@ from hpc_dl.checkpoint.format.reader import CheckpointFiles
 from hpc_dl.checkpoint.parts.on_torch import loading_any_names
 from hpc_dl.checkpoint.store import Store
 from hpc_dl.compress import only
-from hpc_dl.core import compiled_names
+from hpc_dl.training import compiled_names
 
 pytestmark = [
     pytest.mark.slow,

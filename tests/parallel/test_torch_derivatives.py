@@ -6,7 +6,7 @@ import pytest
 import torch
 
 import hpc_dl.torch as hvd
-from hpc_dl.core.launcher_env import AS_HOROVOD
+from hpc_dl.cluster.launcher_env import AS_HOROVOD
 from hpc_dl.errors import OptionError, UnsupportedError
 
 pytestmark = [

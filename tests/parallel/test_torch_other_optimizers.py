@@ -16,10 +16,10 @@ from torch.optim import LBFGS, SGD, Adam
 
 import hpc_dl.torch as hvd
 from hpc_dl.checkpoint import Checkpointer
-from hpc_dl.core import omissions
 from hpc_dl.errors import HpcDlError, MismatchError, OptionError, UnsupportedError
 from hpc_dl.sync.reducer import DENSE
 from hpc_dl.torch.sync.reduction import allreduce_sparse
+from hpc_dl.training import omissions
 from hpc_dl.world import current
 
 pytestmark = [

@@ -16,9 +16,9 @@ from torch.utils import data
 
 import hpc_dl.torch as hvd
 from hpc_dl.checkpoint import Checkpointer
-from hpc_dl.core import shares
 from hpc_dl.errors import HpcDlError, OptionError, UnsupportedError
 from hpc_dl.torch.preparing.loader import prepared_models
+from hpc_dl.training import shares
 
 pytestmark = [
     pytest.mark.ranks(2),

@@ -29,8 +29,8 @@ from hpc_dl.checkpoint.store import MANIFEST, Store
 from hpc_dl.comm import Op, run_threads
 from hpc_dl.errors import CheckpointError
 from hpc_dl.observe.divergence import Divergence
-from hpc_dl.observe.identity import EXPERIMENT
 from hpc_dl.reduce import reshard
+from hpc_dl.runs.admission import EXPERIMENT
 from hpc_dl.world import Group
 from scale.harness import PER_NODE, SIZES, MirrorCommunicator, measured, threaded_world
 from scale.phases_checkpoint import TENSORS, read_own_boxes, save_twice

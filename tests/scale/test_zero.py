@@ -7,9 +7,9 @@ import pytest
 import torch
 
 import hpc_dl.torch as hvd
+from hpc_dl.cluster import signing
 from hpc_dl.comm import Op, sharded_buffers
 from hpc_dl.compress import policy_of
-from hpc_dl.core import signing
 from hpc_dl.core.arrays import Parameter
 from hpc_dl.sync.step_monitor import StepMonitor
 from hpc_dl.sync.zero import replicas

@@ -57,7 +57,7 @@ exec mpirun --allow-run-as-root --oversubscribe --bind-to none -n "$SLURM_NTASKS
 #: Runs the real worker, which then looks for a stop request more often than once a second.
 WORKER = """
 import sys
-from hpc_dl.core.stopping import stop_requests
+from hpc_dl.stopping import stop_requests
 from hpc_dl.launch import worker
 stop_requests.POLL_INTERVAL, stop_requests.WAKE_SECONDS = 0.1, 0.0
 worker.main(sys.argv[1:])

@@ -100,7 +100,7 @@ def main(plan: str) -> None:
             print(f"{MARK}{name}", file=stream, flush=True)
         if torch := sys.modules.get("torch"):  # The script before may have left a common seed.
             torch.default_generator.manual_seed(1000 + int(os.environ.get("RANK", 0)))
-        if identity := sys.modules.get("hpc_dl.observe.identity"):  # A new process has no models.
+        if identity := sys.modules.get("hpc_dl.runs.admission"):  # A new process has no models.
             identity.trained_models.clear()
         os.chdir(folder)
         sys.argv = words

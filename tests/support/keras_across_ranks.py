@@ -10,9 +10,9 @@ import numpy as np
 
 import hpc_dl.keras as hvd
 from hpc_dl.checkpoint import Checkpointer
-from hpc_dl.core.keras_api import default_keras, optimizer_variables
 from hpc_dl.keras.backend import to_numpy
 from hpc_dl.keras.sync_batch_norm import sync_batch_norm_for
+from hpc_dl.training.keras_api import default_keras, optimizer_variables
 
 keras = default_keras()
 IS_KERAS2 = keras.__name__ == "tf_keras"

@@ -8,8 +8,8 @@ from typing import Any
 import numpy as np
 
 import hpc_dl.keras as hvd
-from hpc_dl.core.keras_api import default_keras, learning_rate_variable
 from hpc_dl.keras.backend import NAME, to_numpy
+from hpc_dl.training.keras_api import default_keras, learning_rate_variable
 
 keras = default_keras()
 KIND = "keras2" if keras.__name__ == "tf_keras" else NAME

@@ -48,11 +48,11 @@ from keras_cases import (
 import hpc_dl.keras as hvd
 from hpc_dl.checkpoint import Checkpointer
 from hpc_dl.checkpoint.parts import part_of
-from hpc_dl.core.keras_api import optimizer_variables
 from hpc_dl.errors import CheckpointError, OptionError, UnsupportedError
 from hpc_dl.keras.backend import to_numpy
 from hpc_dl.keras.callbacks.resume import completed_fits
-from hpc_dl.observe import identity
+from hpc_dl.runs import admission
+from hpc_dl.training.keras_api import optimizer_variables
 
 EVERY_STEP = {"every_steps": 1, "async_save": False}
 
@@ -499,7 +499,7 @@ def train_a_part(folder):
 
 
 def main(mode, *names):
-    identity.remember_model = lambda *_: None  # A new model stands for a restarted process.
+    admission.remember_model = lambda *_: None  # A new model stands for a restarted process.
     warnings.simplefilter("ignore")
     hvd.init()
     if mode in ("signal", "part"):

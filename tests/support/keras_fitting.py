@@ -9,7 +9,7 @@ import pytest
 from keras_training import BACKEND, equal_on_all_ranks
 
 import hpc_dl.keras as hvd
-from hpc_dl.core import omissions
+from hpc_dl.training import omissions
 
 
 def package_or_skip(name):

@@ -2,7 +2,7 @@
 
 import torch
 
-from hpc_dl.core import samplers
+from hpc_dl.training import samplers
 
 
 def start_anew(seed: int = 0) -> None:

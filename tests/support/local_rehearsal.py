@@ -11,10 +11,10 @@ from click.testing import CliRunner
 
 from hpc_dl.checkpoint.script_checks import stages
 from hpc_dl.cli import rehearse as cli
-from hpc_dl.core import omissions, samplers
 from hpc_dl.errors import HpcDlError, Interrupted
 from hpc_dl.health.instrumentation import observed
 from hpc_dl.launch.driver.job_result import JobResult
+from hpc_dl.training import omissions, samplers
 from hpc_dl.world import shutdown
 
 

@@ -19,9 +19,9 @@ def result(folder: Path, name: str) -> str:
 
 def main(name: str, port: str = "") -> None:
     from hpc_dl import world
-    from hpc_dl.core.launcher_env import find_place
-    from hpc_dl.core.signing import job_key
-    from hpc_dl.core.step_meeting import variables_after_meeting
+    from hpc_dl.cluster.launcher_env import find_place
+    from hpc_dl.cluster.signing import job_key
+    from hpc_dl.cluster.step_meeting import variables_after_meeting
     from hpc_dl.errors import LaunchError
 
     rank = find_place().rank

@@ -17,8 +17,8 @@ from hypothesis.internal.conjecture import providers
 
 from hpc_dl.comm import abort, kernels
 from hpc_dl.core.import_hooks import when_imported
-from hpc_dl.core.stopping import shutdown
 from hpc_dl.launch.driver.mpirun import Mpirun, find_mpirun
+from hpc_dl.stopping import shutdown
 
 # Ranks that are threads wait for each other in graphs, each on a thread of TensorFlow.
 os.environ.setdefault("TF_NUM_INTEROP_THREADS", "8")

@@ -21,7 +21,7 @@ from hpc_dl.checkpoint.format.files import StorageError
 from hpc_dl.checkpoint.format.manifest import FileRecord, Manifest
 from hpc_dl.checkpoint.node_local.restore import checkpoints_on_node
 from hpc_dl.checkpoint.store import Store
-from hpc_dl.core.framework_variables import expand_counts, expand_hosts
+from hpc_dl.cluster.framework_variables import expand_counts, expand_hosts
 from hpc_dl.data import PackedDataset
 from hpc_dl.data.packed.index import encode_index, verify_shard
 from hpc_dl.data.packed.manifest import read_manifest

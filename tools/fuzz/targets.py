@@ -26,9 +26,9 @@ from hpc_dl.checkpoint.format.tree import flatten
 from hpc_dl.checkpoint.node_local.redundancy import parse_scheme
 from hpc_dl.checkpoint.store import MANIFEST, Store
 from hpc_dl.cli import options
+from hpc_dl.cluster.framework_variables import expand_counts, expand_hosts
 from hpc_dl.compress.registry import COMPRESSORS
 from hpc_dl.compress.registry import make as make_compression
-from hpc_dl.core.framework_variables import expand_counts, expand_hosts
 from hpc_dl.data.packed.dataset import PackedDataset
 from hpc_dl.data.packed.manifest import read_manifest
 from hpc_dl.data.packing.options import PackOptions
@@ -156,7 +156,7 @@ def packed_seeds() -> Iterator[bytes]:
 
 
 # With the real limit, the fuzzer would spend its time on valid lists of a million hosts.
-@mock.patch("hpc_dl.core.framework_variables.MAX_HOSTS", 1000)
+@mock.patch("hpc_dl.cluster.framework_variables.MAX_HOSTS", 1000)
 @mock.patch("hpc_dl.launch.driver.hostfile.MAX_HOSTS", 1000)
 def hosts(data: bytes, folder: Path) -> None:
     for parse in (read_host_list, expand_hosts, expand_counts):

@@ -80,14 +80,14 @@ RUN_LIFE_FAULTS = (
     ),
     Fault(
         "another run continued",
-        "hpc_dl/core/experiment.py",
+        "hpc_dl/runs/experiment.py",
         "if not decision.refused:",
         "if True:",
         "unit/launch/test_run_ownership.py",
     ),
     Fault(
         "workers die of a cancel",
-        "hpc_dl/core/stopping/children.py",
+        "hpc_dl/stopping/children.py",
         "_protect_workers.install()\n    _keep_handlers_in_loaders.install()",
         "_keep_handlers_in_loaders.install()",
         "unit/launch/test_stop_requests.py",

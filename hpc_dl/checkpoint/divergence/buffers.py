@@ -5,7 +5,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-from hpc_dl.core import keras_api
+from hpc_dl.training import keras_api
 
 #: The names of the statistics of normalization layers, in torch and in Keras.
 _STATISTICS = ("running_mean", "running_var", "moving_mean", "moving_variance")

@@ -24,9 +24,9 @@ from hpc_dl.checkpoint.divergence.buffers import BufferSlot
 from hpc_dl.checkpoint.divergence.local_gradients import LocalGradients
 from hpc_dl.checkpoint.divergence.spikes import Jump, SpikeDetector
 from hpc_dl.checkpoint.ranks.coordination import all_maxima
+from hpc_dl.cluster.launcher_env import NEW_RUN_DIR, RUN_DIR
 from hpc_dl.core.arrays import host_view, is_device_tensor
 from hpc_dl.core.arrays.convert import is_keras_variable
-from hpc_dl.core.launcher_env import NEW_RUN_DIR, RUN_DIR
 from hpc_dl.errors import OptionError, TrainingDivergedError
 from hpc_dl.observe.divergence import Divergence, record_divergence
 from hpc_dl.observe.write_queue import write_queue

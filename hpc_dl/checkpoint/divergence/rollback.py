@@ -18,7 +18,6 @@ from hpc_dl.checkpoint.divergence.detection import DivergenceMonitor
 from hpc_dl.checkpoint.format.files import exists, make_folder, read_file, write_durably
 from hpc_dl.checkpoint.ranks.coordination import Ranks, RanksOverMessages
 from hpc_dl.core.retries import without_waiting
-from hpc_dl.core.skip_list import CountedBatch, SkipList, Span
 from hpc_dl.core.text import plural
 from hpc_dl.errors import (
     CheckpointError,
@@ -29,6 +28,7 @@ from hpc_dl.errors import (
 )
 from hpc_dl.observe.divergence import ROLLBACKS, Divergence, Rollback
 from hpc_dl.observe.write_queue import write_queue
+from hpc_dl.training.skip_list import CountedBatch, SkipList, Span
 from hpc_dl.world import CallSignature, Group
 
 log = logging.getLogger("hpc_dl.checkpoint")

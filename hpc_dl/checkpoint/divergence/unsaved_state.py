@@ -11,8 +11,8 @@ from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
-from hpc_dl.core import keras_api
 from hpc_dl.core.arrays import NAME_IN_MODEL
+from hpc_dl.training import keras_api
 
 _CONTAINERS = (list, deque, dict, OrderedDict, set)
 _SCALARS = (bool, int, float, str)

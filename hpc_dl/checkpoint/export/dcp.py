@@ -31,8 +31,8 @@ from hpc_dl.checkpoint.state.script_code import with_code
 from hpc_dl.checkpoint.state.tracked import HasNames
 from hpc_dl.checkpoint.state.workers import inner_state
 from hpc_dl.core.arrays import StoredTensor
-from hpc_dl.core.compiled_names import uncompiled_keys, uncompiled_name
 from hpc_dl.errors import CheckpointError, OptionError
+from hpc_dl.training.compiled_names import uncompiled_keys, uncompiled_name
 
 METADATA = ".metadata"
 #: The names that may occur in DCP's files, by module.

@@ -12,9 +12,9 @@ from hpc_dl.checkpoint.export.weights import ComputedTensor, Weights
 from hpc_dl.checkpoint.format.tensors import Array
 from hpc_dl.checkpoint.format.tree import tensor_of
 from hpc_dl.core.arrays import host_view
-from hpc_dl.core.compiled_names import uncompiled_name
 from hpc_dl.core.lazy import require
 from hpc_dl.errors import CheckpointError, OptionError, UnsupportedError
+from hpc_dl.training.compiled_names import uncompiled_name
 
 #: What a ``PeftModel`` puts before the names of its base model.
 PREFIX = "base_model.model."

@@ -12,8 +12,8 @@ from hpc_dl.checkpoint.format.files import write_durably
 from hpc_dl.checkpoint.format.tensors import Array, Type, type_name, type_of
 from hpc_dl.checkpoint.format.tree import VALUES
 from hpc_dl.core.arrays import StoredTensor, read_box
-from hpc_dl.core.compiled_names import uncompiled_name
 from hpc_dl.errors import OptionError
+from hpc_dl.training.compiled_names import uncompiled_name
 
 Weights = Mapping[str, StoredTensor]
 #: The types to which weights can be cast. Tensors of other types, such as step counts, keep theirs.

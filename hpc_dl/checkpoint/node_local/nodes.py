@@ -25,8 +25,8 @@ from hpc_dl.checkpoint.format.files import (
 from hpc_dl.checkpoint.node_local.redundancy import check_installed, divide_into_sets, parse_scheme
 from hpc_dl.checkpoint.ranks.coordination import Ranks
 from hpc_dl.checkpoint.store import Store
+from hpc_dl.cluster.launcher_env import real_path
 from hpc_dl.core.files import is_own_folder, make_private_folder, sync_folder
-from hpc_dl.core.launcher_env import real_path
 from hpc_dl.errors import CheckpointError, OptionError
 
 log = logging.getLogger("hpc_dl.checkpoint")

@@ -8,10 +8,10 @@ from typing import Any, Protocol, runtime_checkable
 
 from hpc_dl.checkpoint.format.containers import like
 from hpc_dl.checkpoint.format.reader import WantedBox, full_boxes, matching_boxes, restored
-from hpc_dl.core.compiled_names import renamed_like
-from hpc_dl.core.experiment import how_to_accept
 from hpc_dl.core.text import shortened
 from hpc_dl.errors import CheckpointError
+from hpc_dl.runs.experiment import how_to_accept
+from hpc_dl.training.compiled_names import renamed_like
 
 log = logging.getLogger("hpc_dl.checkpoint")
 #: The load order: models first, because loading may build them; then objects that refer to their

@@ -16,7 +16,7 @@ import numpy as np
 from hpc_dl.checkpoint.parts.base import LOAD_LAST, entries_of_all, is_model_parallel
 from hpc_dl.checkpoint.saving.snapshot import host_array
 from hpc_dl.core.arrays import gpu_module, gpu_type
-from hpc_dl.core.samplers import order_states
+from hpc_dl.training.samplers import order_states
 from hpc_dl.world import current, is_initialized
 from hpc_dl.world.devices import torch_device
 

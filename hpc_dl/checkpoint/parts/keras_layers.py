@@ -13,7 +13,7 @@ import keras
 import numpy as np
 
 from hpc_dl.core.arrays.convert import is_keras_variable
-from hpc_dl.core.keras_api import is_keras2, keras_of
+from hpc_dl.training.keras_api import is_keras2, keras_of
 
 #: Arrays by name, or None if the layer has not been adapted yet.
 LayerState = dict[str, Any] | None

@@ -29,10 +29,10 @@ from hpc_dl.checkpoint.parts.generators import (
     state_for_rank,
 )
 from hpc_dl.checkpoint.parts.keras_layers import read_layers, without_layer_state, write_layers
-from hpc_dl.core import keras_api
 from hpc_dl.core.arrays import StoredTensor
 from hpc_dl.core.arrays.convert import is_keras_variable
 from hpc_dl.errors import CheckpointError, UnsupportedError
+from hpc_dl.training import keras_api
 from hpc_dl.world import current, is_initialized
 
 #: The name of the variable in which a layer such as Dropout has its seed.

@@ -61,8 +61,13 @@ from hpc_dl.checkpoint.state.workers import (
 )
 from hpc_dl.core.arrays import NAME_IN_MODEL, StoredTensor, TensorShard
 from hpc_dl.core.arrays.layout import ALIGNMENT
-from hpc_dl.core.compiled_names import renamed_like, uncompiled, uncompiled_keys, uncompiled_name
 from hpc_dl.errors import CheckpointError
+from hpc_dl.training.compiled_names import (
+    renamed_like,
+    uncompiled,
+    uncompiled_keys,
+    uncompiled_name,
+)
 
 #: Key of a state whose parameters have names instead of numbers.
 BY_NAME = "by name"

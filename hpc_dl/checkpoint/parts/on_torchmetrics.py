@@ -10,8 +10,8 @@ from torchmetrics.utilities import data
 from hpc_dl.checkpoint.format.containers import map_values
 from hpc_dl.checkpoint.parts.base import Part, PerRank, entries_of_all
 from hpc_dl.checkpoint.parts.on_torch import Module
-from hpc_dl.core.compiled_names import uncompiled_name
 from hpc_dl.errors import CheckpointError
+from hpc_dl.training.compiled_names import uncompiled_name
 
 _UPDATES = "_update_count"
 

@@ -19,10 +19,10 @@ from typing import Any
 import numpy as np
 
 from hpc_dl.checkpoint.format.files import StorageError
+from hpc_dl.cluster.launcher_env import find_launcher
 from hpc_dl.comm import Communicator, PointToPoint, SerialCommunicator, make
 from hpc_dl.comm.protocol import Array, Op, Work
 from hpc_dl.comm.torch.tree import Bytes, Tree, parents_of
-from hpc_dl.core.launcher_env import find_launcher
 from hpc_dl.errors import CheckpointError, HpcDlError, NotInitializedError
 from hpc_dl.world import CallSignature, Group, current, is_initialized
 

@@ -13,7 +13,7 @@ files.
 import os
 from typing import TYPE_CHECKING
 
-from hpc_dl.core.launcher_env import REHEARSAL
+from hpc_dl.cluster.launcher_env import REHEARSAL
 
 if TYPE_CHECKING:
     from hpc_dl.checkpoint.rehearsal.recorder import Recorder

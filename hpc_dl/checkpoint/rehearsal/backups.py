@@ -13,8 +13,9 @@ import sys
 from pathlib import Path
 from typing import Any
 
+from hpc_dl.core.file_events import FileEvent, unwatched_files
 from hpc_dl.errors import LaunchError
-from hpc_dl.health.instrumentation import FileEvent, unwatched_files, watch_files
+from hpc_dl.health.instrumentation import watch_files
 
 #: The kernel's files look like regular ones.
 _NOT_FILES = ("/proc/", "/sys/")

@@ -18,7 +18,7 @@ from hpc_dl.checkpoint.format.tree import flatten
 from hpc_dl.checkpoint.parts.generators import savable_generator
 from hpc_dl.checkpoint.rehearsal.records import Data
 from hpc_dl.checkpoint.saving.snapshot import host_array
-from hpc_dl.core.loaded_batches import NotedBatch
+from hpc_dl.training.loaded_batches import NotedBatch
 
 #: A script that only saves has a whole epoch of batches in one step.
 _MOST_BATCHES = 256

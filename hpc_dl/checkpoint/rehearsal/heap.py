@@ -12,8 +12,8 @@ from hpc_dl.checkpoint.format.tree import flatten
 from hpc_dl.checkpoint.rehearsal.fingerprints import fingerprint, leaves
 from hpc_dl.checkpoint.rehearsal.records import Untracked
 from hpc_dl.checkpoint.saving.snapshot import backend_tensor
-from hpc_dl.core.keras_api import optimizer_variables
 from hpc_dl.errors import CheckpointError
+from hpc_dl.training.keras_api import optimizer_variables
 
 #: The schedulers that have been found in a tracked state, by their ID.
 _saved_schedulers = weakref.WeakValueDictionary[int, object]()

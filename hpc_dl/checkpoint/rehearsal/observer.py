@@ -26,12 +26,13 @@ from hpc_dl.checkpoint.rehearsal.records import (
     WrittenFile,
     write_event,
 )
-from hpc_dl.core.launcher_env import process_group_size
-from hpc_dl.core.stopping.shutdown import at_clean_exit
+from hpc_dl.cluster.launcher_env import process_group_size
+from hpc_dl.core.file_events import FileEvent
 from hpc_dl.errors import Interrupted
 from hpc_dl.health import instrumentation
 from hpc_dl.health.frames import is_library
-from hpc_dl.health.instrumentation import FileEvent, observed
+from hpc_dl.health.instrumentation import observed
+from hpc_dl.stopping.shutdown import at_clean_exit
 from hpc_dl.world import CallSignature
 
 #: Each further dataset costs a fork, and a script may create one in every epoch.

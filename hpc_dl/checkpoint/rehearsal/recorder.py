@@ -28,11 +28,11 @@ from hpc_dl.checkpoint.rehearsal.records import (
     write_event,
 )
 from hpc_dl.checkpoint.state.tracked import TrackedObjects
-from hpc_dl.core import omissions
 from hpc_dl.core.arrays import TensorShard
-from hpc_dl.core.stopping.shutdown import at_clean_exit
 from hpc_dl.errors import Interrupted
 from hpc_dl.health.instrumentation import observed, watch_loaders
+from hpc_dl.stopping.shutdown import at_clean_exit
+from hpc_dl.training import omissions
 from hpc_dl.world import current, is_initialized
 
 _DATA_PARALLEL = (

@@ -16,9 +16,9 @@ from hpc_dl.checkpoint.rehearsal.records import Fingerprint, Update, write_event
 from hpc_dl.checkpoint.state.pending_gradients import can_save_gradients
 from hpc_dl.checkpoint.state.tracked import TrackedObjects
 from hpc_dl.core.import_hooks import when_imported
-from hpc_dl.core.loaded_batches import NotedBatch
 from hpc_dl.errors import Interrupted
 from hpc_dl.health.instrumentation import observed, watch_loaders, watch_steps
+from hpc_dl.training.loaded_batches import NotedBatch
 from hpc_dl.world import current, is_initialized
 
 _DRAWS = "the training draws random numbers besides those of dropout"

@@ -30,7 +30,7 @@ _EARLY_STEPS = 5
 Resume = Callable[[int], list[Record]]
 
 
-class Verdict(NamedTuple):
+class Conclusion(NamedTuple):
     """The exit code of a rehearsal, and the paragraphs that explain it."""
 
     code: int
@@ -45,7 +45,7 @@ class _Findings(NamedTuple):
     notes: list[str]
 
 
-def judge(first: list[Record], saves: Sequence[int], resume: Resume) -> Verdict:
+def judge(first: list[Record], saves: Sequence[int], resume: Resume) -> Conclusion:
     """Resume past the middle and at the beginning of each stage, and return the verdict.
 
     Args:
@@ -84,8 +84,8 @@ def judge(first: list[Record], saves: Sequence[int], resume: Resume) -> Verdict:
             "was not tested. If it begins later, let it begin sooner or raise --steps."
         )
     if lost or doubts:
-        return Verdict(NOT_EXACT if lost else UNDECIDED, [*dict.fromkeys(lost + doubts), *notes])
-    return Verdict(EXACT, summaries + notes + _untested(first[0]))
+        return Conclusion(NOT_EXACT if lost else UNDECIDED, [*dict.fromkeys(lost + doubts), *notes])
+    return Conclusion(EXACT, summaries + notes + _untested(first[0]))
 
 
 def _resume_points(steps: list[Step], saves: Sequence[int]) -> dict[int, int]:
@@ -206,7 +206,7 @@ def _explain(
     again: Steps,
     differences: list[Difference],
     causes: list[str],
-) -> Verdict:
+) -> Conclusion:
     """Attribute the first difference to the data, to lost state or to rounding.
 
     Args:
@@ -230,7 +230,7 @@ def _explain(
         heading = f"{opening}, the data differs first: in {step_name(step)}, on rank {other.rank}."
         is_reproducible = data_difference(actual, again, position) is None
         remedy = advice.for_data(step.loop, step.data, is_reproducible)
-        return Verdict(NOT_EXACT, [heading, description, *named, *remedy])
+        return Conclusion(NOT_EXACT, [heading, description, *named, *remedy])
 
     if old.data.batches and new.data.batches:
         lines = [f"{opening}, the state differs although the batches are equal.", description]
@@ -242,7 +242,7 @@ def _explain(
         lines.append("The first difference has the size of rounding, rather than of lost state.")
         if distance(actual, again, slice(None)):
             lines.append("Two resumes from one checkpoint also differ from each other.")
-        return Verdict(UNDECIDED, [*lines, *named, remedies.rounding])
+        return Conclusion(UNDECIDED, [*lines, *named, remedies.rounding])
 
     early = slice(position, position + _EARLY_STEPS)
     jitter = distance(actual, again, early)
@@ -251,8 +251,8 @@ def _explain(
             "Two resumes from one checkpoint also differ from each other. On CPUs, the likely "
             "cause is an unseeded split, shuffle, generator or model: seed it."
         )
-        return Verdict(UNDECIDED, [*lines, *named, remedies.state, *if_data, remedies.rounding])
-    return Verdict(
+        return Conclusion(UNDECIDED, [*lines, *named, remedies.state, *if_data, remedies.rounding])
+    return Conclusion(
         NOT_EXACT, lines + (named or [_likely_cause(old, new), remedies.state, *if_data])
     )
 

@@ -7,10 +7,10 @@ from hpc_dl.checkpoint.format.manifest import Manifest
 from hpc_dl.checkpoint.format.tree import AS, OF_RANK, VALUES, Json, content_of, tensor_paths
 from hpc_dl.checkpoint.script_checks.resume import HAS_REPLICAS, Resume
 from hpc_dl.checkpoint.state.tracked import TrackedObjects
-from hpc_dl.core.experiment import how_to_accept
-from hpc_dl.core.omissions import RESIZE_REFUSED
 from hpc_dl.core.text import plural, shortened
 from hpc_dl.errors import CheckpointError
+from hpc_dl.runs.experiment import how_to_accept
+from hpc_dl.training.omissions import RESIZE_REFUSED
 
 log = logging.getLogger("hpc_dl.checkpoint")
 

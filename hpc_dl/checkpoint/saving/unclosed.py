@@ -11,8 +11,8 @@ import threading
 from collections.abc import Callable
 
 from hpc_dl.core.patches import watch_exits
-from hpc_dl.core.stopping import shutdown
 from hpc_dl.errors import Interrupted
+from hpc_dl.stopping import shutdown
 from hpc_dl.world import current, is_initialized
 
 #: For each open session that has trained or saved, the collective call that completes it.

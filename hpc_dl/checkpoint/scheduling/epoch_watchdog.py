@@ -16,11 +16,11 @@ from typing import NoReturn
 from hpc_dl.checkpoint.saving.save_session import SaveSession
 from hpc_dl.checkpoint.saving.shutdown import Shutdown
 from hpc_dl.checkpoint.scheduling.stop import Reason, exit_stopped
-from hpc_dl.core.launcher_env import SAVE_SIGNAL, find_current_deadline
+from hpc_dl.cluster.launcher_env import SAVE_SIGNAL, find_current_deadline
 from hpc_dl.core.step_clock import clock
-from hpc_dl.core.stopping import shutdown
 from hpc_dl.errors import CheckpointError, Interrupted
 from hpc_dl.health.threads import start_hidden
+from hpc_dl.stopping import shutdown
 
 #: A stop waits this long for the end of the epoch. After ``scancel``, Slurm's default ``KillWait``
 #: leaves 30 seconds, which must also suffice for the save.

@@ -18,10 +18,10 @@ from hpc_dl.checkpoint.parts import part_of
 from hpc_dl.checkpoint.script_checks.resume import Resume
 from hpc_dl.checkpoint.script_checks.untracked import share_parameters
 from hpc_dl.checkpoint.state.tracked import TrackedObjects
-from hpc_dl.core.experiment import FIT, Start, how_to_accept
-from hpc_dl.core.omissions import RESIZE_REFUSED, warn_of_omission
 from hpc_dl.core.text import shortened
 from hpc_dl.errors import CheckpointError
+from hpc_dl.runs.experiment import FIT, Relation, how_to_accept
+from hpc_dl.training.omissions import RESIZE_REFUSED, warn_of_omission
 
 log = logging.getLogger("hpc_dl.checkpoint")
 
@@ -141,18 +141,18 @@ class Constants:
         ratio = self._own["ranks"] / recorded_size
         changes = [x for x in self._changes(resume.settings) if not _follows_size(x, ratio)]
         self._check_places(resume, changes, batch_advice)
-        if decision.start is Start.ACCEPTED:  # The old function has set the next rate.
+        if decision.start is Relation.ACCEPTED:  # The old function has set the next rate.
             for name, scheduler in self._tracked.schedulers().items():
                 changes += [x for x in _function_changes(name, scheduler) if not self._obstacle(x)]
         if not changes:
             return []
         listed = shortened(list(dict.fromkeys(map(str, changes))))
         refused = list(dict.fromkeys(x.name for x in changes if not decision.accepts(x.name)))
-        if refused and (decision.start is Start.RESTART or (resume.is_elastic and ratio != 1)):
+        if refused and (decision.start is Relation.RESTART or (resume.is_elastic and ratio != 1)):
             message = f"the script has changed {listed}, but a restart keeps the saved values"
             warn_of_omission("overridden", message, rank=0)
             return []
-        if refused and decision.start is not Start.ACCEPTED:
+        if refused and decision.start is not Relation.ACCEPTED:
             raise CheckpointError(
                 f"the script has changed {listed} since this checkpoint was saved. For another "
                 f"experiment, use another directory. To continue with the new values, "

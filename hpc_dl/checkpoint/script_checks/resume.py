@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-from hpc_dl.core.experiment import Decision, Start
+from hpc_dl.runs.experiment import Decision, Relation
 
 #: The setting that tells whether the ranks were meant to have equal parameters.
 HAS_REPLICAS = "has_replicas"
@@ -23,13 +23,15 @@ class Resume(NamedTuple):
     @property
     def only_reads(self) -> bool:
         """Whether this start may not save, so that it cannot spoil the run."""
-        return self.decision.start == Start.REFUSED
+        return self.decision.start == Relation.REFUSED
 
     @property
     def may_gain_state(self) -> bool:
         """Whether the script has changed, by an accepted change or before a restart."""
         start = self.decision.start
-        return start is Start.ACCEPTED or (start is Start.RESTART and bool(self.decision.changes))
+        return start is Relation.ACCEPTED or (
+            start is Relation.RESTART and bool(self.decision.changes)
+        )
 
     def may_be_new(self, name: str) -> bool:
         """Return whether a tracked object that the checkpoint lacks may keep its initial state."""

@@ -15,8 +15,8 @@ import xxhash
 from hpc_dl.checkpoint.format.containers import items_of
 from hpc_dl.checkpoint.format.tree import is_scalar
 from hpc_dl.checkpoint.script_checks.resume import Resume
-from hpc_dl.core.experiment import Start
 from hpc_dl.core.text import shortened
+from hpc_dl.runs.experiment import Relation
 
 log = logging.getLogger("hpc_dl.checkpoint")
 
@@ -80,7 +80,7 @@ class InitialValues:
                     container[key] = copy.deepcopy(entry.constant) if entry.digest else entry.value
                     taken.append(path)
             elif entry.digest and earlier.get(path, entry.digest) != entry.digest:
-                if resume.decision.start is not Start.ACCEPTED:
+                if resume.decision.start is not Relation.ACCEPTED:
                     continue
                 if _digest(container[key]) == earlier[path]:
                     container[key] = copy.deepcopy(entry.constant)

@@ -7,12 +7,12 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple, Self
 
-from hpc_dl.core.compiled_names import uncompiled, uncompiled_keys
+from hpc_dl.cluster.launcher_env import real_path
 from hpc_dl.core.files import replace_file
 from hpc_dl.core.hub import CONFIG, GENERATION_CONFIG
-from hpc_dl.core.launcher_env import real_path
 from hpc_dl.core.retries import retry
 from hpc_dl.errors import CheckpointError, OptionError
+from hpc_dl.training.compiled_names import uncompiled, uncompiled_keys
 
 log = logging.getLogger("hpc_dl.checkpoint")
 

@@ -31,10 +31,10 @@ from hpc_dl.checkpoint.parts.values import Values
 from hpc_dl.checkpoint.restoring.collective_read import Needs
 from hpc_dl.checkpoint.state.pending_gradients import read_gradients, write_gradients
 from hpc_dl.checkpoint.state.script_code import code_paths, has_code, with_code, without_code
-from hpc_dl.core.compiled_names import uncompiled_name
-from hpc_dl.core.samplers import live_samplers
 from hpc_dl.core.text import shortened
 from hpc_dl.errors import OptionError, UnsupportedError
+from hpc_dl.training.compiled_names import uncompiled_name
+from hpc_dl.training.samplers import live_samplers
 from hpc_dl.world import current, is_initialized
 
 log = logging.getLogger("hpc_dl.checkpoint")

@@ -8,10 +8,10 @@ from pathlib import Path
 from typing import NamedTuple
 
 from hpc_dl.cli.run_selection import submission_of
-from hpc_dl.core.experiment import SCRIPT, by_name
 from hpc_dl.core.redaction import redact, redact_words
 from hpc_dl.launch.slurm import record, user_command
-from hpc_dl.observe.provenance import read_starts
+from hpc_dl.runs.experiment import SCRIPT, by_name
+from hpc_dl.runs.provenance import read_starts
 
 #: The name under which the index of an array's task counts as an argument.
 TASK = "task"

@@ -21,7 +21,7 @@ from hpc_dl.observe.columns import Columns, Floats, read_columns
 from hpc_dl.observe.divergence import NON_FINITE
 from hpc_dl.observe.metrics import is_number, steps_over_epochs
 from hpc_dl.observe.plots import Curve
-from hpc_dl.observe.run_directory import METRICS, SUMMARY
+from hpc_dl.runs.directory import METRICS, SUMMARY
 
 UNREADABLE = "unreadable"
 _NOT_METRICS = ("step", "epoch", NON_FINITE)

@@ -12,13 +12,13 @@ from typing import Any
 
 import numpy as np
 
+from hpc_dl.cluster.launcher_env import find_place
 from hpc_dl.comm.base import BaseCommunicator
 from hpc_dl.comm.kernels import MIN_BYTES, prepare_sums, reduce_in_place, scale_in_place
 from hpc_dl.comm.mailbox import PeerFailedError
 from hpc_dl.comm.protocol import ANY, Array, Op
 from hpc_dl.comm.tcp.member import Member
 from hpc_dl.core.arrays import is_device_tensor
-from hpc_dl.core.launcher_env import find_place
 
 #: Up to this many ranks, sums are actually computed, which also compiles their kernels for the job.
 _SUMMED_RANKS = 64

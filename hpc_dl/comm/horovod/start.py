@@ -14,7 +14,7 @@ from hpc_dl.comm.choice import import_horovod, own_horovod_imports
 from hpc_dl.comm.horovod.base import ONE_JOIN, Binding, OverHorovod, process_sets
 from hpc_dl.comm.horovod.communicator import HorovodCommunicator
 from hpc_dl.comm.horovod.key import agree_on_key
-from hpc_dl.core.stopping.shutdown import at_clean_exit
+from hpc_dl.stopping.shutdown import at_clean_exit
 
 #: Horovod's modules that were initialized on an MPI which this package may call too. If the script
 #: initializes Horovod first, Horovod finalizes MPI on all ranks as soon as one of them exits.

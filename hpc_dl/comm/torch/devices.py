@@ -17,6 +17,8 @@ import numpy as np
 import torch
 from torch.cuda import nccl
 
+from hpc_dl.cluster.gpu_errors import late_mask
+from hpc_dl.cluster.launcher_env import node_name
 from hpc_dl.comm.adasum import combine_on_device
 from hpc_dl.comm.base import Counts, warn_once
 from hpc_dl.comm.choice import default_backend
@@ -26,8 +28,6 @@ from hpc_dl.comm.through_host import ThroughHost
 from hpc_dl.comm.torch.store import broadcast_options, dist
 from hpc_dl.core.arrays import gpu_module, gpu_type, host_view, is_device_tensor, torch_view
 from hpc_dl.core.arrays.gpus import used_device
-from hpc_dl.core.gpu_errors import late_mask
-from hpc_dl.core.launcher_env import node_name
 from hpc_dl.errors import LaunchError, MissingComponentError, OptionError
 
 

@@ -10,13 +10,13 @@ from contextlib import suppress
 
 import numpy as np
 
+from hpc_dl.cluster.launcher_env import SAVE_SIGNAL, rank_label
 from hpc_dl.comm import abort
 from hpc_dl.comm.mailbox import PeerFailedError
 from hpc_dl.comm.protocol import ANY
 from hpc_dl.comm.tcp.peer_connections import PeerConnections
 from hpc_dl.comm.torch.tree import Bytes, parents_of
-from hpc_dl.core.launcher_env import SAVE_SIGNAL, rank_label
-from hpc_dl.core.stopping import shutdown
+from hpc_dl.stopping import shutdown
 
 #: Seconds that the launcher has to terminate the other ranks before they exit by themselves.
 LAUNCHER_GRACE = 5.0

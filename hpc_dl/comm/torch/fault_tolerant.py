@@ -32,8 +32,8 @@ from hpc_dl.comm.torch.store import START_TIMEOUT, dist, host_elastic_store, ope
 from hpc_dl.core.arrays import gpu_module, is_device_tensor
 from hpc_dl.core.arrays.gpus import used_device
 from hpc_dl.core.environment import temporary_variables
-from hpc_dl.core.stopping.shutdown import at_clean_exit
 from hpc_dl.errors import HpcDlError
+from hpc_dl.stopping.shutdown import at_clean_exit
 
 T = TypeVar("T")
 #: The name of the abort method in torch 2.8 and later, and before that.

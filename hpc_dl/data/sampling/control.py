@@ -5,13 +5,13 @@ from dataclasses import replace
 from itertools import accumulate
 from typing import TypeVar
 
-from hpc_dl.core.shares import Share
 from hpc_dl.data.sampling.batch_split import Division
 from hpc_dl.data.sampling.blocks import BlockOrder
 from hpc_dl.data.sampling.order import Order, Remainder
 from hpc_dl.data.sampling.sampler import Batches, ShardedSampler
 from hpc_dl.data.sampling.state import EpochSegment, Position
 from hpc_dl.errors import OptionError
+from hpc_dl.training.shares import Share
 
 T = TypeVar("T")
 

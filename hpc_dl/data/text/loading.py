@@ -18,9 +18,9 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
+from hpc_dl.cluster.launcher_env import real_path
 from hpc_dl.core.files import replace_file
 from hpc_dl.core.hub import tokenizer_files
-from hpc_dl.core.launcher_env import real_path
 from hpc_dl.core.retries import retry
 from hpc_dl.data.images import Batch, Indices
 from hpc_dl.data.listing import shortened

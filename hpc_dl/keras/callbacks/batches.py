@@ -9,8 +9,8 @@ import keras
 import numpy as np
 import xxhash
 
-from hpc_dl.core.keras_api import steps_per_execution
 from hpc_dl.keras import backend
+from hpc_dl.training.keras_api import steps_per_execution
 
 
 def observe_next_batch(model: Any, observe: Callable[[Any], None]) -> None:

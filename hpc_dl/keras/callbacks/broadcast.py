@@ -7,14 +7,6 @@ from typing import Any
 import keras
 
 from hpc_dl.checkpoint.parts.on_keras import has_custom_step
-from hpc_dl.core.keras_api import (
-    build_optimizer,
-    is_keras2,
-    is_optimizer_built,
-    keras_of,
-    steps_per_execution,
-    variable_path,
-)
 from hpc_dl.errors import OptionError, ReplicaDivergenceError, UnsupportedError
 from hpc_dl.keras import backend
 from hpc_dl.keras.backend import to_numpy
@@ -24,6 +16,14 @@ from hpc_dl.keras.model_broadcast import broadcast_model
 from hpc_dl.keras.optimizer import distributions_of, is_distributed
 from hpc_dl.sync.parameters import LocalVariables
 from hpc_dl.sync.replica_guard import check_replicas
+from hpc_dl.training.keras_api import (
+    build_optimizer,
+    is_keras2,
+    is_optimizer_built,
+    keras_of,
+    steps_per_execution,
+    variable_path,
+)
 from hpc_dl.world import allgather_object, size
 from hpc_dl.world.process_sets import global_process_set
 

@@ -5,8 +5,8 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import Any
 
-from hpc_dl.core.keras_api import keras_of
 from hpc_dl.keras.callbacks.state import with_nested
+from hpc_dl.training.keras_api import keras_of
 
 
 def append_to_logs(callbacks: list[Any], model: Any) -> list[Any]:

@@ -4,8 +4,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, SupportsFloat
 
-from hpc_dl.core.keras_api import steps_per_execution
 from hpc_dl.keras import backend
+from hpc_dl.training.keras_api import steps_per_execution
 
 
 @dataclass

@@ -9,9 +9,9 @@ from typing import Any
 
 import keras
 
-from hpc_dl.core.keras_api import keras_of
 from hpc_dl.errors import OptionError
 from hpc_dl.keras.backend import NAME
+from hpc_dl.training.keras_api import keras_of
 from hpc_dl.world import ProcessSet, allgather_object, rank
 
 #: The callbacks that write a file or a directory, and the attribute that names it.

@@ -9,8 +9,8 @@ from collections.abc import Mapping
 from typing import Any
 
 from hpc_dl.checkpoint.parts.on_keras import sync_variables
-from hpc_dl.core.keras_api import is_keras2, keras_of
 from hpc_dl.keras import backend
+from hpc_dl.training.keras_api import is_keras2, keras_of
 
 #: The indices of the frozen layers, and of the weights that are not trainable.
 Flags = list[list[int]]

@@ -21,8 +21,8 @@ import xxhash
 from hpc_dl.checkpoint.parts.base import is_model_parallel
 from hpc_dl.checkpoint.parts.on_keras import trainable_variables
 from hpc_dl.core.files import replace_file
-from hpc_dl.core.keras_api import inner_optimizer, keras_of, learning_rate_variable
 from hpc_dl.keras.backend import to_numpy
+from hpc_dl.training.keras_api import inner_optimizer, keras_of, learning_rate_variable
 
 #: The groups of settings. Scripts derive the last two from the world size, and the last from the
 #: number of epochs too.

@@ -11,11 +11,11 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
-from hpc_dl.core.keras_api import inner_optimizer, is_keras2, optimized_variables
 from hpc_dl.core.patching import patch
 from hpc_dl.errors import OptionError, UnsupportedError
 from hpc_dl.keras.backend import without_autograph
 from hpc_dl.keras.fitting.seeds import add_seed_callback
+from hpc_dl.training.keras_api import inner_optimizer, is_keras2, optimized_variables
 from hpc_dl.world import is_initialized, size
 
 #: Takes an optimizer and the variables that it is about to update. It returns True if it has

@@ -43,14 +43,6 @@ from hpc_dl.checkpoint.ranks.coordination import all_maxima
 from hpc_dl.checkpoint.rehearsal import current_rehearsal
 from hpc_dl.checkpoint.storage.lookup import END_OF_FIT, step_of_name
 from hpc_dl.comm import Op
-from hpc_dl.core.experiment import FIT, Start, describe_refusal
-from hpc_dl.core.keras_api import (
-    is_keras2,
-    keras_of,
-    optimizer_variables,
-)
-from hpc_dl.core.omissions import warn_of_omission
-from hpc_dl.core.stopping.children import protect_children
 from hpc_dl.errors import CheckpointError, OptionError
 from hpc_dl.keras.backend import NAME, to_numpy
 from hpc_dl.keras.callbacks import identity
@@ -65,6 +57,14 @@ from hpc_dl.keras.callbacks.unsaved_optimizers import UnsavedOptimizers
 from hpc_dl.keras.fitting.shares import share_of, worker_options
 from hpc_dl.keras.optimizer import is_distributed
 from hpc_dl.keras.patches import is_shuffled_by_rank, keep_common_order
+from hpc_dl.runs.experiment import FIT, Relation, describe_refusal
+from hpc_dl.stopping.children import protect_children
+from hpc_dl.training.keras_api import (
+    is_keras2,
+    keras_of,
+    optimizer_variables,
+)
+from hpc_dl.training.omissions import warn_of_omission
 from hpc_dl.world import global_process_set, is_initialized, rank, size
 from hpc_dl.world.collectives import allreduce_now
 
@@ -592,8 +592,8 @@ class ResumableFit:
         was_finished = not is_training or position.epoch >= saved.get("epochs", np.inf)
         decision = self._checkpoint._decision
         # A script that skips finished work arrives at an earlier fit's result in any kind of start.
-        is_restart = decision.start == Start.RESTART and not was_finished
-        is_explained = is_training and (is_restart or decision.start == Start.ACCEPTED)
+        is_restart = decision.start == Relation.RESTART and not was_finished
+        is_explained = is_training and (is_restart or decision.start == Relation.ACCEPTED)
         if not (is_unchanged or is_explained or decision.accepts(FIT)):
             details = (
                 f"In this fit(), {change}. If the script skips finished folds, trials or stages, "

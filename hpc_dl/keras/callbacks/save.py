@@ -12,7 +12,6 @@ import numpy as np
 
 from hpc_dl.checkpoint import Checkpointer
 from hpc_dl.checkpoint.parts.on_keras import fit_progress
-from hpc_dl.core.keras_api import default_keras, is_keras2, keras_of, learning_rate_variable
 from hpc_dl.errors import OptionError, UnsupportedError
 from hpc_dl.keras.backend import NAME, to_numpy
 from hpc_dl.keras.callbacks.coordination import add_coordinator, prepare_model
@@ -26,6 +25,7 @@ from hpc_dl.keras.callbacks.schedule import LearningRateScheduleCallback
 from hpc_dl.keras.callbacks.state import CallbackStates
 from hpc_dl.keras.keras2 import Callback
 from hpc_dl.keras.optimizer import is_distributed
+from hpc_dl.training.keras_api import default_keras, is_keras2, keras_of, learning_rate_variable
 from hpc_dl.world import broadcast_object, rank
 
 _UNFINISHED = (

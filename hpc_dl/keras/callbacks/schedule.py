@@ -11,10 +11,10 @@ from typing import Any
 from keras import ops
 
 from hpc_dl.comm.elastic.communicator import agreed_size
-from hpc_dl.core.keras_api import inner_optimizer, is_legacy_optimizer, learning_rate_variable
 from hpc_dl.errors import OptionError
 from hpc_dl.keras.backend import NAME, to_numpy
 from hpc_dl.keras.callbacks.coordination import ModelCallback
+from hpc_dl.training.keras_api import inner_optimizer, is_legacy_optimizer, learning_rate_variable
 from hpc_dl.world import current, rank
 
 #: The attributes in which Keras optimizers keep velocities that include the learning rate.

@@ -25,8 +25,8 @@ from hpc_dl.checkpoint.format.tree import flatten
 from hpc_dl.checkpoint.parts.generators import savable_generator
 from hpc_dl.checkpoint.parts.on_keras import model_variables
 from hpc_dl.checkpoint.saving.snapshot import host_array
-from hpc_dl.core.keras_api import is_layer, is_optimizer, optimizer_variables
 from hpc_dl.errors import CheckpointError
+from hpc_dl.training.keras_api import is_layer, is_optimizer, optimizer_variables
 from hpc_dl.world import is_initialized, rank
 
 log = logging.getLogger("hpc_dl")

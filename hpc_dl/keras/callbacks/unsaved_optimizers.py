@@ -10,17 +10,17 @@ from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
 from hpc_dl.checkpoint.parts.on_keras import has_custom_step, model_variables, saved_optimizers
-from hpc_dl.core.keras_api import (
+from hpc_dl.errors import OptionError
+from hpc_dl.keras.backend import NAME, to_numpy
+from hpc_dl.keras.callbacks.patches import observing_optimizers
+from hpc_dl.keras.optimizer import OptimizerWrapper
+from hpc_dl.training.keras_api import (
     inner_optimizer,
     is_keras2,
     learning_rate_variable,
     optimized_variables,
     optimizer_variables,
 )
-from hpc_dl.errors import OptionError
-from hpc_dl.keras.backend import NAME, to_numpy
-from hpc_dl.keras.callbacks.patches import observing_optimizers
-from hpc_dl.keras.optimizer import OptimizerWrapper
 from hpc_dl.world import current, is_initialized
 
 

@@ -19,10 +19,10 @@ from typing import Any, NamedTuple, Protocol, TypeVar, cast
 import keras
 import numpy as np
 
+from hpc_dl.cluster import signing
 from hpc_dl.comm import Communicator, PointToPoint, Work
 from hpc_dl.comm.mailbox import PeerFailedError
 from hpc_dl.comm.protocol import Array, Messages
-from hpc_dl.core import signing
 from hpc_dl.errors import HpcDlError, OptionError, UnsupportedError
 
 T = TypeVar("T")

@@ -18,7 +18,6 @@ from keras.src.trainers.data_adapters import data_adapter_utils
 from keras.src.trainers.data_adapters.data_adapter import DataAdapter
 
 from hpc_dl.comm.mailbox import PeerFailedError
-from hpc_dl.core.keras_api import steps_per_execution
 from hpc_dl.errors import HpcDlError, OptionError
 from hpc_dl.keras.backend import NAME
 from hpc_dl.keras.fitting.arrays import Nested, is_sparse_tensor, with_class_weights
@@ -26,6 +25,7 @@ from hpc_dl.keras.fitting.channel import Channel, Parcel, Stream
 from hpc_dl.keras.fitting.marks import mark_batch, mark_rows, rows_of_rank
 from hpc_dl.keras.fitting.readers import Reader
 from hpc_dl.keras.fitting.shares import Share, filled
+from hpc_dl.training.keras_api import steps_per_execution
 from hpc_dl.world import broadcast_object, current
 
 log = logging.getLogger("hpc_dl")

@@ -13,12 +13,12 @@ from hpc_dl.checkpoint import Store
 from hpc_dl.checkpoint.rehearsal import current_rehearsal
 from hpc_dl.checkpoint.state.model_metadata import SETTINGS_KEY
 from hpc_dl.checkpoint.storage.ownership import own_directory
-from hpc_dl.core.experiment import EXPERIMENT_KEY
 from hpc_dl.errors import CheckpointError
 from hpc_dl.keras.callbacks import CheckpointCallback
 from hpc_dl.keras.callbacks.identity import fit_folder
 from hpc_dl.keras.callbacks.resume import completed_fits
 from hpc_dl.keras.keras2 import Callback
+from hpc_dl.runs.experiment import EXPERIMENT_KEY
 from hpc_dl.world import broadcast_object, current, rank
 
 #: The entry among the settings of a manifest.

@@ -13,7 +13,6 @@ import numpy as np
 
 from hpc_dl.comm import Op
 from hpc_dl.comm.protocol import Array
-from hpc_dl.core.keras_api import keras_of, steps_per_execution
 from hpc_dl.core.lazy import is_instance
 from hpc_dl.errors import MismatchError, OptionError
 from hpc_dl.keras.backend import NAME
@@ -53,6 +52,7 @@ from hpc_dl.keras.fitting.shares import (
     worker_options,
 )
 from hpc_dl.keras.sync_batch_norm import refuse_virtual_batches
+from hpc_dl.training.keras_api import keras_of, steps_per_execution
 from hpc_dl.world import global_process_set, rank, size
 from hpc_dl.world.collectives import allreduce_now
 

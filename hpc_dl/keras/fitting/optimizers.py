@@ -14,7 +14,6 @@ from hpc_dl.checkpoint.parts.on_keras import (
     model_variables,
     submodel_optimizers,
 )
-from hpc_dl.core.keras_api import inner_optimizer
 from hpc_dl.keras.backend import NAME, outside_graph
 from hpc_dl.keras.callbacks.patches import observing_optimizers
 from hpc_dl.keras.optimizer import (
@@ -26,6 +25,7 @@ from hpc_dl.keras.optimizer import (
     is_distributed,
 )
 from hpc_dl.sync.parameters import unwrap_variable
+from hpc_dl.training.keras_api import inner_optimizer
 from hpc_dl.world import allgather_object, current
 
 

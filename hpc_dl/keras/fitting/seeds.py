@@ -20,10 +20,10 @@ from hpc_dl.checkpoint.parts.generators import (
     state_for_rank,
 )
 from hpc_dl.checkpoint.parts.on_keras import fit_progress, seed_generators, sync_variables
-from hpc_dl.core.keras_api import is_keras2, is_layer
 from hpc_dl.keras.backend import NAME
 from hpc_dl.keras.keras2 import Callback
 from hpc_dl.keras.optimizer import distributions_of
+from hpc_dl.training.keras_api import is_keras2, is_layer
 from hpc_dl.world import broadcast_object, is_initialized, rank, size
 
 #: Scripts shuffle and split their data with these, which must stay the same on all ranks.

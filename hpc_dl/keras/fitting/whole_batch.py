@@ -11,14 +11,14 @@ from typing import Any
 import keras
 
 from hpc_dl.comm import Op
-from hpc_dl.core.dynamo import calls_user_code
-from hpc_dl.core.keras_api import is_keras2, keras_of
 from hpc_dl.keras.backend import NAME, Tensor, outside_graph, without_autograph
 from hpc_dl.keras.callbacks.metrics import model_metrics
 from hpc_dl.keras.fitting import patches
 from hpc_dl.keras.fitting.marks import Marked, Nested, count_own_rows, read_mark
 from hpc_dl.keras.optimizer import distributions_of
 from hpc_dl.keras.rank_weights import WeightedStep, current_step, running
+from hpc_dl.training.dynamo import calls_user_code
+from hpc_dl.training.keras_api import is_keras2, keras_of
 from hpc_dl.world import is_initialized, rank, size
 
 #: A model's ``train_step`` on TensorFlow or torch.

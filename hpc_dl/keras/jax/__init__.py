@@ -15,17 +15,17 @@ import keras
 import ml_dtypes
 import numpy as np
 
+from hpc_dl.cluster.framework_variables import VISIBLE_DEVICES
+from hpc_dl.cluster.launcher_env import SHARED_GPUS
 from hpc_dl.comm import Op, stall
 from hpc_dl.comm.protocol import Array, FaultTolerant
 from hpc_dl.core.arrays.convert import is_keras_variable
-from hpc_dl.core.framework_variables import VISIBLE_DEVICES
 from hpc_dl.core.framework_versions import SUPPORTED, require_version
-from hpc_dl.core.launcher_env import SHARED_GPUS
-from hpc_dl.core.stopping import shutdown
 from hpc_dl.core.text import plural
 from hpc_dl.errors import LaunchError, UnsupportedError
 from hpc_dl.health import probe
 from hpc_dl.keras.jax import patches
+from hpc_dl.stopping import shutdown
 from hpc_dl.sync.options import CastTable
 from hpc_dl.world import ProcessSet, broadcast_object, collectives, current, global_process_set
 from hpc_dl.world.basics import init_framework

@@ -7,13 +7,13 @@ from typing import Any
 import keras
 import numpy as np
 
-from hpc_dl.core.keras_api import step_counter
 from hpc_dl.keras import backend
 from hpc_dl.keras.server_optimizer import apply_arrays
 from hpc_dl.keras.zero.updates import ShardedUpdates
 from hpc_dl.keras.zero.weights import VariableShard
 from hpc_dl.sync.options import GradientOptions
 from hpc_dl.sync.zero.replicas import Division, Placement, Replicas, RowRange
+from hpc_dl.training.keras_api import step_counter
 
 
 class ElasticUpdates(ShardedUpdates):

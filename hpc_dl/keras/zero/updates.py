@@ -13,7 +13,6 @@ from hpc_dl.comm import Op
 from hpc_dl.comm.protocol import Array
 from hpc_dl.compress import Policy
 from hpc_dl.core.arrays import is_device_tensor
-from hpc_dl.core.keras_api import step_counter
 from hpc_dl.errors import HpcDlError, OptionError
 from hpc_dl.keras import backend
 from hpc_dl.keras.synchronizer import variable_names
@@ -30,6 +29,7 @@ from hpc_dl.sync.parameters import ParameterSpec, check_parameters, unwrap_varia
 from hpc_dl.sync.replica_guard import check_replicas
 from hpc_dl.sync.zero.partition import RowShard
 from hpc_dl.sync.zero.reduce_scatter import FindRows, OwnRows
+from hpc_dl.training.keras_api import step_counter
 from hpc_dl.world import CallSignature, Group
 
 

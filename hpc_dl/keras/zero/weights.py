@@ -7,12 +7,12 @@ from typing import Any, NamedTuple, Protocol
 
 import keras
 
-from hpc_dl.core.keras_api import rename_variable
 from hpc_dl.errors import OptionError
 from hpc_dl.keras import backend
 from hpc_dl.keras.patches import call_before_running_models
 from hpc_dl.sync.zero.partition import RowShard, divide, shard_of
 from hpc_dl.sync.zero.replicas import Replicas
+from hpc_dl.training.keras_api import rename_variable
 
 #: The temporary name of a shard, until it gets that of its variable. Keras numbers unnamed
 #: variables, and the ranks create different numbers of shards.

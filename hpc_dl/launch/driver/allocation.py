@@ -10,10 +10,15 @@ import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from hpc_dl.core.framework_variables import LAUNCH_HOSTS, expand_counts, expand_hosts, split_hosts
-from hpc_dl.core.launcher_env import find_launcher
+from hpc_dl.cluster.framework_variables import (
+    LAUNCH_HOSTS,
+    expand_counts,
+    expand_hosts,
+    split_hosts,
+)
+from hpc_dl.cluster.launcher_env import find_launcher
+from hpc_dl.cluster.task_map import allocated_slots
 from hpc_dl.core.programs import program_output
-from hpc_dl.core.task_map import allocated_slots
 from hpc_dl.core.text import plural
 from hpc_dl.errors import MissingComponentError, OptionError
 from hpc_dl.launch.driver.devices import count_gpus

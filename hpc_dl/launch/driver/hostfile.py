@@ -11,8 +11,8 @@ import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 
+from hpc_dl.cluster.framework_variables import MAX_HOSTS, expand_hosts, host_patterns
 from hpc_dl.core.files import read_bounded
-from hpc_dl.core.framework_variables import MAX_HOSTS, expand_hosts, host_patterns
 from hpc_dl.core.text_encoding import encoding_of
 from hpc_dl.errors import OptionError
 

@@ -19,9 +19,8 @@ from dataclasses import dataclass, replace
 from functools import partial
 from itertools import pairwise
 
-from hpc_dl.core.framework_variables import VISIBLE_DEVICES, split_hosts
-from hpc_dl.core.launcher_env import EXPECTED_SIZE
-from hpc_dl.core.stopping import shutdown
+from hpc_dl.cluster.framework_variables import VISIBLE_DEVICES, split_hosts
+from hpc_dl.cluster.launcher_env import EXPECTED_SIZE
 from hpc_dl.errors import OptionError
 from hpc_dl.launch import protocol
 from hpc_dl.launch.driver.hostfile import assign_ranks, read_host_list
@@ -39,6 +38,7 @@ from hpc_dl.launch.driver.stop_timer import Step, StopTimer
 from hpc_dl.launch.protocol import ExitReport
 from hpc_dl.launch.rank import keeper
 from hpc_dl.launch.restarts.diagnosis import SOCKET_CLOSED
+from hpc_dl.stopping import shutdown
 
 
 @dataclass(frozen=True)

@@ -17,10 +17,9 @@ from dataclasses import dataclass
 from functools import partial
 from types import FrameType
 
-from hpc_dl.core.launcher_env import EXPECTED_SIZE
+from hpc_dl.cluster.launcher_env import EXPECTED_SIZE
 from hpc_dl.core.processes import has_handler, send_signal
 from hpc_dl.core.resources import raise_open_file_limit
-from hpc_dl.core.stopping import shutdown
 from hpc_dl.errors import LaunchError
 from hpc_dl.health.settings import MONITOR_TITLE
 from hpc_dl.launch import processes, protocol
@@ -31,6 +30,7 @@ from hpc_dl.launch.driver.screen import LineSplitter, Screen, Terminal
 from hpc_dl.launch.driver.stop_timer import Step, StopTimer
 from hpc_dl.launch.protocol import ExitReport
 from hpc_dl.launch.rank import keeper
+from hpc_dl.stopping import shutdown
 
 #: Signals that end the job.
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)

@@ -6,14 +6,14 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from hpc_dl.core.launcher_env import NEW_RUN_DIR, RUN_DIR
-from hpc_dl.core.run_files import EXCLUDED
+from hpc_dl.cluster.launcher_env import NEW_RUN_DIR, RUN_DIR
 from hpc_dl.health.coordinator import Coordinator
 from hpc_dl.health.records import Hang
-from hpc_dl.health.settings import chosen_run
 from hpc_dl.launch.restarts.diagnosis import describe_exclusions, find_faulty_nodes, hang_failure
 from hpc_dl.launch.restarts.evidence import hang_event
 from hpc_dl.launch.restarts.policy import record_restart
+from hpc_dl.runs.identity import chosen_run
+from hpc_dl.runs.run_files import EXCLUDED
 
 if TYPE_CHECKING:  # It imports NumPy, which the command line does not need.
     from hpc_dl.comm.tcp.roster import Roster

@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
-from hpc_dl.core.framework_variables import LAUNCH_VARIABLES, RANK_VARIABLES
-from hpc_dl.core.launcher_env import ELASTIC, EXPECTED_SIZE, LOCAL_RANK, LOCAL_SIZE, RANK, ROSTER
+from hpc_dl.cluster.framework_variables import LAUNCH_VARIABLES, RANK_VARIABLES
+from hpc_dl.cluster.launcher_env import ELASTIC, EXPECTED_SIZE, LOCAL_RANK, LOCAL_SIZE, RANK, ROSTER
 from hpc_dl.core.programs import run_program
 from hpc_dl.errors import LaunchError, MissingComponentError
 from hpc_dl.launch.protocol import SHARED_FOLDER, SHARED_MEMORY, SHARED_PREFIX, SOCKET

@@ -9,9 +9,9 @@ import math
 import os
 from collections.abc import Callable, Container, Iterator, Mapping
 
-from hpc_dl.core.stopping import shutdown
 from hpc_dl.core.text import plural
 from hpc_dl.launch.protocol import ExitReport
+from hpc_dl.stopping import shutdown
 
 #: Seconds after which the user is told why a failed job has not ended yet.
 _NOTICE_DELAY = 5.0

@@ -15,8 +15,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import IO, NamedTuple, Protocol
 
-from hpc_dl.comm.tcp.roster import Roster
-from hpc_dl.core.launcher_env import (
+from hpc_dl.cluster.launcher_env import (
     EXPECTED_SIZE,
     LOCAL_RANK,
     LOCAL_SIZE,
@@ -25,6 +24,7 @@ from hpc_dl.core.launcher_env import (
     ROSTER,
     ROSTER_SECRET,
 )
+from hpc_dl.comm.tcp.roster import Roster
 from hpc_dl.launch import protocol
 from hpc_dl.launch.driver.hosts import SSH_VARIABLE as SSH_VARIABLE
 from hpc_dl.launch.driver.hosts import ssh_command

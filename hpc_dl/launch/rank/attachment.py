@@ -26,8 +26,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any
 
-from hpc_dl.core import patches
-from hpc_dl.core.launcher_env import (
+from hpc_dl.cluster.launcher_env import (
     ATTACH,
     STARTED_BEFORE,
     SUPERVISED_JOB,
@@ -36,6 +35,8 @@ from hpc_dl.core.launcher_env import (
     RankPlacement,
     find_place,
 )
+from hpc_dl.core import patches
+from hpc_dl.core.file_events import FileEvent
 from hpc_dl.core.patching import patch
 from hpc_dl.health import instrumentation
 from hpc_dl.launch.rank import lightning
@@ -66,7 +67,7 @@ def prepare() -> None:
             resume_guard.watch_for_resume(os.environ, _note_checkpoint)
 
 
-def _note_load(event: instrumentation.FileEvent) -> None:
+def _note_load(event: FileEvent) -> None:
     if event.action == "read" and event.is_checkpoint and next(_loads) < _MAX_LOADS:
         _note_checkpoint(event.path)
 
@@ -140,9 +141,9 @@ def attach(place: RankPlacement, may_serve: bool = False) -> None:
 
 
 def _set_up(path: Path, place: RankPlacement, may_serve: bool) -> None:
-    from hpc_dl.core.stopping.stop_requests import SHELL_IGNORES
     from hpc_dl.health.start import attach_to_monitor
     from hpc_dl.launch.rank import outcome, resume_guard
+    from hpc_dl.stopping.stop_requests import SHELL_IGNORES
 
     if SHELL_IGNORES in os.environ and signal.getsignal(signal.SIGUSR1) is signal.SIG_IGN:
         signal.signal(signal.SIGUSR1, signal.SIG_DFL)  # Our shell has ignored it, not the user.

@@ -7,7 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 from urllib.parse import unquote_to_bytes
 
-from hpc_dl.core.launcher_env import SUPERVISED_JOB, find_place
+from hpc_dl.cluster.launcher_env import SUPERVISED_JOB, find_place
 
 
 def find_isolation(quoted_run: str, environ: Mapping[str, str]) -> str:

@@ -15,10 +15,10 @@ from pathlib import Path
 from types import FrameType
 from typing import Any, NoReturn
 
-from hpc_dl.core.launcher_env import STARTED_BEFORE, real_path
+from hpc_dl.cluster.launcher_env import STARTED_BEFORE, real_path
 from hpc_dl.core.patching import patch
-from hpc_dl.core.stopping import stop_requests
 from hpc_dl.errors import Interrupted
+from hpc_dl.stopping import stop_requests
 
 _PACKAGES = ("lightning.pytorch", "pytorch_lightning")
 _CONNECTOR = "trainer.connectors.checkpoint_connector"
@@ -95,7 +95,7 @@ def _note_ckpt_path(kind: Any) -> None:
 def _keep_runs_apart(kind: Any) -> None:
     """Mark each checkpoint with its run, and keep Lightning from finding those of other runs."""
     from hpc_dl.launch.rank import lightning_checkpoints as checkpoints
-    from hpc_dl.observe.identity import new_facts
+    from hpc_dl.runs.admission import new_facts
 
     dump = kind.dump_checkpoint
     resume = kind.resume_start

@@ -7,8 +7,8 @@ the rank warns then, and fails once its script has ended, as it does under the w
 import sys
 from types import ModuleType
 
+from hpc_dl.cluster.launcher_env import NO_MPIRUN_REMEDY, runs_as_horovod
 from hpc_dl.core.import_hooks import warn_on_first_rank, when_imported
-from hpc_dl.core.launcher_env import NO_MPIRUN_REMEDY, runs_as_horovod
 from hpc_dl.errors import LaunchError
 
 

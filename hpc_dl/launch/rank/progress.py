@@ -14,10 +14,11 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
+from hpc_dl.cluster.launcher_env import real_path
+from hpc_dl.core.file_events import FileEvent
 from hpc_dl.core.json_lines import append_line
-from hpc_dl.core.launcher_env import real_path
-from hpc_dl.core.run_files import HISTORY, REREAD, REWROTE, SAVES, UNSAVED
-from hpc_dl.health.instrumentation import FileEvent, watch_files
+from hpc_dl.health.instrumentation import watch_files
+from hpc_dl.runs.run_files import HISTORY, REREAD, REWROTE, SAVES, UNSAVED
 
 #: Further files are not followed, and count as progress.
 _MAX_FILES = 1000

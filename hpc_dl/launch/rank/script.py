@@ -19,7 +19,7 @@ from importlib.machinery import (
 from importlib.util import MAGIC_NUMBER
 from types import ModuleType, TracebackType
 
-from hpc_dl.core.launcher_env import MIRROR
+from hpc_dl.cluster.launcher_env import MIRROR
 from hpc_dl.launch.protocol import ExitWithMessage
 
 #: The modules whose exception hooks call the previous hook, and add the rank to its output.

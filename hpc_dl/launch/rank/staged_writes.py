@@ -4,7 +4,8 @@ import os
 import sys
 from collections.abc import Mapping
 
-from hpc_dl.health.instrumentation import FileEvent, watch_files
+from hpc_dl.core.file_events import FileEvent
+from hpc_dl.health.instrumentation import watch_files
 
 
 def install(environ: Mapping[str, str]) -> None:

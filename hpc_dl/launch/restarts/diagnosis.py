@@ -5,10 +5,10 @@ import re
 import signal
 from typing import Dict, Mapping, NamedTuple, Optional, Sequence
 
-from hpc_dl.core.run_files import RESTARTS
-from hpc_dl.core.start_events import Event
 from hpc_dl.launch.restarts.ending import DEVICE_ERROR, HANG, LAUNCH_FAILURE, OUT_OF_MEMORY
 from hpc_dl.launch.restarts.files import read_lines
+from hpc_dl.runs.run_files import RESTARTS
+from hpc_dl.runs.start_events import Event
 
 #: Seconds for the health check of a job's nodes.
 CHECK_TIMEOUT = 180.0

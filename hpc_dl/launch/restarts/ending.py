@@ -5,8 +5,8 @@ import os
 from contextlib import suppress
 from typing import NamedTuple, Optional
 
-from hpc_dl.core.run_files import ENDING, NODES, OUTCOME, record_or_summary, summary_of
 from hpc_dl.launch.restarts.files import read_lines, read_text
+from hpc_dl.runs.run_files import ENDING, NODES, OUTCOME, record_or_summary, summary_of
 
 #: The states of an `Ending`.
 FINISHED = "finished"

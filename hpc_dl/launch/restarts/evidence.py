@@ -7,9 +7,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Container, List, Mapping, Optional
 
-from hpc_dl.core import start_events, start_record
-from hpc_dl.core.old_marks import read_marks
-from hpc_dl.core.run_files import (
+from hpc_dl.launch.restarts.files import file_size, modified, read_lines, read_text
+from hpc_dl.runs import start_events, start_record
+from hpc_dl.runs.old_marks import read_marks
+from hpc_dl.runs.run_files import (
     HANGS,
     OOM_KILL,
     OUTCOME,
@@ -19,8 +20,7 @@ from hpc_dl.core.run_files import (
     REWROTE,
     SAVES,
 )
-from hpc_dl.core.start_events import FROM_SCRATCH, MONITOR, REFUSED, WORKER, Event
-from hpc_dl.launch.restarts.files import file_size, modified, read_lines, read_text
+from hpc_dl.runs.start_events import FROM_SCRATCH, MONITOR, REFUSED, WORKER, Event
 
 #: Seconds before the end of a job within which an out-of-memory kill may be its cause.
 OOM_SECONDS = 300.0

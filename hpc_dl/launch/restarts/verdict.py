@@ -7,8 +7,6 @@ import os
 import signal
 from typing import NamedTuple, Optional, Sequence, Tuple
 
-from hpc_dl.core import start_events
-from hpc_dl.core.start_events import BEGAN, CRASHED, ENDED, RANK, Event, last_training, select
 from hpc_dl.launch.restarts.diagnosis import (
     FATAL_ERROR,
     Crash,
@@ -37,12 +35,14 @@ from hpc_dl.launch.restarts.ending import (
     TIME_LIMIT,
     Ending,
 )
+from hpc_dl.runs import start_events
+from hpc_dl.runs.start_events import BEGAN, CRASHED, ENDED, RANK, Event, last_training, select
 
 _TERMINATED = 128 + signal.SIGTERM
 _FINISHED = Ending(FINISHED, 0, "finished", is_final=True)
 
 
-class Start(NamedTuple):
+class EndedStart(NamedTuple):
     """Everything that is known about a start whose job script has exited.
 
     Args:
@@ -84,7 +84,7 @@ class Verdict(NamedTuple):
     may_have_lost_nodes: bool = False
 
 
-def classify(start: Start) -> Verdict:
+def classify(start: EndedStart) -> Verdict:
     """Return how a start has ended."""
     code = start.exit_code
     word, reason = _last_word(start)
@@ -121,7 +121,7 @@ def classify(start: Start) -> Verdict:
     return verdict._replace(ending=ending)
 
 
-def _last_word(start: Start) -> Tuple[str, str]:
+def _last_word(start: EndedStart) -> Tuple[str, str]:
     """Return the ``why`` and the text of the last end, as the other events correct it."""
     events = start.events
     runners = (start_events.WORKER, start_events.SHELL, start_events.SCRIPT)
@@ -172,7 +172,7 @@ def _is_training(events: Sequence[Event]) -> bool:
     return bool(select(events, BEGAN, RANK)) and not select(last_training(events), ENDED, RANK)
 
 
-def _hides_failure(start: Start) -> bool:
+def _hides_failure(start: EndedStart) -> bool:
     """Return whether a command that has exited with 0 has failed all the same.
 
     A wrapper's last command may hide the exit code of its ranks, and srun returns 0 for some steps
@@ -225,11 +225,11 @@ def first_crash(events: Sequence[Event]) -> Event:
     return report._replace(code=next((crash.code for crash in crashes if crash.code), 0))
 
 
-def _find_crash(start: Start) -> Optional[Crash]:
+def _find_crash(start: EndedStart) -> Optional[Crash]:
     return find_crash(first_crash(start.events), start.log)
 
 
-def _find_failure(start: Start, crash: Optional[Crash]) -> Optional[Failure]:
+def _find_failure(start: EndedStart, crash: Optional[Crash]) -> Optional[Failure]:
     """Return what has ended the script, unless that is an error of its own or unknown."""
     events, log = start.events, start.log
     first = first_crash(events)
@@ -254,7 +254,7 @@ def _find_failure(start: Start, crash: Optional[Crash]) -> Optional[Failure]:
     )
 
 
-def _classify_unfinished(start: Start, word: str, reason: str) -> Verdict:
+def _classify_unfinished(start: EndedStart, word: str, reason: str) -> Verdict:
     code = start.exit_code
 
     def stopped(message: str) -> Ending:

@@ -16,8 +16,8 @@ import sys
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
+from hpc_dl.cluster.launcher_env import ROSTER_SECRET
 from hpc_dl.core import connection
-from hpc_dl.core.launcher_env import ROSTER_SECRET
 from hpc_dl.launch.processes import die_with_parent
 from hpc_dl.launch.slurm.slingshot import job_vni_variables
 

@@ -9,12 +9,12 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
-from hpc_dl.core import start_events, start_record
-from hpc_dl.core.old_marks import read_marks
-from hpc_dl.core.run_files import CANCEL, RECORD
 from hpc_dl.errors import HpcDlError
 from hpc_dl.launch.slurm import jobs, record
 from hpc_dl.launch.slurm.jobs import SlurmJob
+from hpc_dl.runs import start_events, start_record
+from hpc_dl.runs.old_marks import read_marks
+from hpc_dl.runs.run_files import CANCEL, RECORD
 
 #: Seconds between two queries of Slurm.
 POLL_INTERVAL = 2.0

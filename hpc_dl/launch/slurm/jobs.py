@@ -5,7 +5,7 @@ import re
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from hpc_dl.core.slurm_durations import parse_duration
+from hpc_dl.cluster.slurm_durations import parse_duration
 from hpc_dl.errors import LaunchError, MissingComponentError, OptionError
 from hpc_dl.launch.slurm.programs import call
 

@@ -12,14 +12,14 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from hpc_dl.cluster.launcher_env import ROSTER_SECRET
 from hpc_dl.comm.tcp.roster import Roster
 from hpc_dl.core.connection import AuthenticatedListener, Channel, encode_json, recv_json
-from hpc_dl.core.launcher_env import ROSTER_SECRET
-from hpc_dl.core.run_files import EXCLUDED
 from hpc_dl.errors import HpcDlError, LaunchError
 from hpc_dl.launch.elastic.starters import JobProcesses, Location, StartedProcess, member_variables
 from hpc_dl.launch.slurm.programs import call
 from hpc_dl.launch.slurm.slingshot import request_job_vni
+from hpc_dl.runs.run_files import EXCLUDED
 
 AGENT_MODULE = ("-m", "hpc_dl.launch.slurm.agent")
 #: Seconds between queries to slurmctld. The roster detects a lost rank sooner.

@@ -6,7 +6,7 @@ import shlex
 import subprocess
 from collections.abc import Mapping, Sequence
 
-from hpc_dl.core.slurm_commands import run_slurm
+from hpc_dl.cluster.slurm_commands import run_slurm
 from hpc_dl.errors import HpcDlError, LaunchError, MissingComponentError, NoAnswerError, OptionError
 from hpc_dl.launch.slurm.settings import Settings
 

@@ -20,7 +20,11 @@ from typing import Any, NamedTuple
 from hpc_dl.core.files import replace_file
 from hpc_dl.core.json_lines import parse_object, read_log
 from hpc_dl.core.programs import git
-from hpc_dl.core.run_files import (
+from hpc_dl.errors import DataError, OptionError
+from hpc_dl.launch.restarts.ending import Ending, read_ending
+from hpc_dl.runs.identity import OWN_SCRIPT as OWN_SCRIPT
+from hpc_dl.runs.identity import SUBMIT as SUBMIT
+from hpc_dl.runs.run_files import (
     EXCLUDED,
     HISTORY,
     PRIVATE_HISTORY,
@@ -28,10 +32,6 @@ from hpc_dl.core.run_files import (
     record_or_summary,
     summary_of,
 )
-from hpc_dl.core.run_identity import OWN_SCRIPT as OWN_SCRIPT
-from hpc_dl.core.run_identity import SUBMIT as SUBMIT
-from hpc_dl.errors import DataError, OptionError
-from hpc_dl.launch.restarts.ending import Ending, read_ending
 
 SCRIPT = "job.sbatch"
 LOG = "job.log"
@@ -56,7 +56,7 @@ class Record:
         python: The directory of the Python interpreter that submitted it.
         checksum: The CRC-32 of the job script, to tell whether it was edited.
         run: The run directory that the job script works in.
-        run_id: The ID that marks the run's checkpoints; see `hpc_dl.core.run_identity`.
+        run_id: The ID that marks the run's checkpoints; see `hpc_dl.runs.identity`.
         first_job: Once it was resumed, the job of ``submit``, which a copy drops from ``jobs``.
     """
 

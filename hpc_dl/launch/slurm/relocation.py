@@ -8,9 +8,9 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from hpc_dl.core.run_identity import CONTINUE_FROM, is_copy, named_path
 from hpc_dl.launch.slurm import record
 from hpc_dl.launch.slurm.record import Record
+from hpc_dl.runs.identity import CONTINUE_FROM, is_copy, named_path
 
 #: The files through which a supervisor or a command would act on the original's running job.
 LIVE_STATE = ("slurm/owner", "slurm/grow", "slurm/staging/socket", "health/coordinator.json")

@@ -5,7 +5,7 @@ import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from hpc_dl.core.framework_variables import expand_counts, expand_hosts
+from hpc_dl.cluster.framework_variables import expand_counts, expand_hosts
 from hpc_dl.core.text import plural
 from hpc_dl.errors import OptionError
 from hpc_dl.launch.slurm import render, user_command

@@ -21,12 +21,11 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from hpc_dl.cluster.framework_variables import LAUNCH_ADDRESS
+from hpc_dl.cluster.launcher_env import RUN_DIR, SUPERVISOR
 from hpc_dl.core.files import replace_file
-from hpc_dl.core.framework_variables import LAUNCH_ADDRESS
-from hpc_dl.core.launcher_env import RUN_DIR, SUPERVISOR
 from hpc_dl.core.programs import program_output
 from hpc_dl.core.resources import raise_open_file_limit
-from hpc_dl.core.run_files import EXCLUDED
 from hpc_dl.errors import HpcDlError
 from hpc_dl.launch.rank import outcome
 from hpc_dl.launch.slurm import jobs, record, supervisor
@@ -37,6 +36,7 @@ from hpc_dl.launch.staging.connection import SECRET, extended_timeout
 from hpc_dl.launch.staging.coordinator import Coordinator
 from hpc_dl.launch.staging.listing import describe
 from hpc_dl.launch.staging.nodes import AgentConnections, write_agent
+from hpc_dl.runs.run_files import EXCLUDED
 
 _SYSTEM_PYTHON = "/usr/bin/python3"
 _SIGNALS = (signal.SIGUSR1, signal.SIGTERM)

@@ -15,8 +15,7 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any
 
-from hpc_dl.core.launcher_env import SNAPSHOT
-from hpc_dl.core.run_files import ENDING, OUTCOME, summary_of
+from hpc_dl.cluster.launcher_env import SNAPSHOT
 from hpc_dl.errors import DataError, HpcDlError, LaunchError, NoAnswerError, OptionError
 from hpc_dl.launch.driver.mpirun import start_environment
 from hpc_dl.launch.restarts.ending import FINISHED
@@ -41,6 +40,7 @@ from hpc_dl.launch.slurm.shell_scripts import is_shell_script, shell_command, sh
 from hpc_dl.launch.slurm.site import PRESETS, Site
 from hpc_dl.launch.slurm.stage_options import check_staging
 from hpc_dl.launch.snapshot import activation, manifest, selection, storage
+from hpc_dl.runs.run_files import ENDING, OUTCOME, summary_of
 
 #: The copies of ``supervisor.py`` and of the modules that it imports in a run directory.
 SUPERVISOR, SUPERVISOR_MODULES = Path("slurm", "supervisor.py"), Path("slurm", "supervisor_modules")

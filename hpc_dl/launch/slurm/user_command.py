@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import get_args
 from urllib.parse import quote
 
-from hpc_dl.core.framework_variables import HASH_SEED
-from hpc_dl.core.launcher_env import RUN_DIR_OPTION
+from hpc_dl.cluster.framework_variables import HASH_SEED
+from hpc_dl.cluster.launcher_env import RUN_DIR_OPTION
 from hpc_dl.errors import OptionError
 from hpc_dl.launch.driver.allocation import require_allocation
 from hpc_dl.launch.slurm.settings import Runtime

@@ -9,7 +9,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Protocol
 
-from hpc_dl.core.launcher_env import COMMIT, MIRROR, SNAPSHOT
+from hpc_dl.cluster.launcher_env import COMMIT, MIRROR, SNAPSHOT
 from hpc_dl.core.retries import retry
 from hpc_dl.errors import LaunchError
 from hpc_dl.launch.snapshot import manifest

@@ -11,10 +11,10 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from hpc_dl.cluster.launcher_env import RUN_DIR
 from hpc_dl.core import resources
 from hpc_dl.core.arrays import Parameter, gpu_module, type_named
 from hpc_dl.core.averages import median
-from hpc_dl.core.launcher_env import RUN_DIR
 from hpc_dl.errors import DataError
 from hpc_dl.observe import step_times as record
 from hpc_dl.sync.auto.links import Links, measure_links

@@ -16,6 +16,7 @@ from typing import Any, cast
 
 import numpy as np
 
+from hpc_dl.cluster.launcher_env import ROSTER
 from hpc_dl.comm import Communicator, Op
 from hpc_dl.comm.base import BaseCommunicator
 from hpc_dl.comm.protocol import FEW_RANKS
@@ -23,7 +24,6 @@ from hpc_dl.comm.small_collectives import differs_across_ranks
 from hpc_dl.comm.streams import has_device_streams
 from hpc_dl.compress import Array, Codec, Compressor, Floats, Scheme, Segment, Step, Unit
 from hpc_dl.compress.topk import TopK
-from hpc_dl.core.launcher_env import ROSTER
 from hpc_dl.errors import MismatchError, OptionError
 from hpc_dl.sync.exchange.base import Attempt, Exchange, Memory, StepState
 from hpc_dl.sync.exchange.two_phase import ShardedExchange

@@ -15,10 +15,10 @@ from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 
+from hpc_dl.cluster.signing import dumps, loads
 from hpc_dl.comm import Communicator
 from hpc_dl.comm.elastic.communicator import ElasticCommunicator
 from hpc_dl.comm.small_collectives import max_over_ranks
-from hpc_dl.core.signing import dumps, loads
 from hpc_dl.errors import HpcDlError
 from hpc_dl.sync.zero.partition import RowShard
 from hpc_dl.world.calls import CallSignature

@@ -9,9 +9,9 @@ from typing import ClassVar
 import numpy as np
 import pytest
 
+from hpc_dl.cluster.signing import dumps, loads
 from hpc_dl.comm import Communicator
 from hpc_dl.compress import Floats, Scheme, make, names
-from hpc_dl.core.signing import dumps, loads
 from hpc_dl.sync.exchange import make_exchange
 from hpc_dl.testing import run_threads
 from hpc_dl.testing.compression.suite import (

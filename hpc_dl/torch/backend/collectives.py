@@ -11,6 +11,8 @@ from typing import Any, NamedTuple, Protocol
 import numpy as np
 import torch
 
+from hpc_dl.cluster.key_file import key_to_compare
+from hpc_dl.cluster.launcher_env import find_launcher, process_group_size
 from hpc_dl.comm.factory import start_mpi
 from hpc_dl.comm.kernels import combine, reduce_in_place, scale_in_place
 from hpc_dl.comm.protocol import Array, Op
@@ -26,8 +28,6 @@ from hpc_dl.comm.torch.store import (
     underlying_store,
 )
 from hpc_dl.core.arrays import torch_view
-from hpc_dl.core.key_file import key_to_compare
-from hpc_dl.core.launcher_env import find_launcher, process_group_size
 from hpc_dl.errors import HpcDlError
 from hpc_dl.torch.backend.call_agreement import AgreeingBarrier, Agreement, AgreementBetweenNodes
 

@@ -21,6 +21,7 @@ import numpy as np
 import torch
 from torch.distributed import ReduceOp
 
+from hpc_dl.cluster.launcher_env import find_place
 from hpc_dl.comm.choice import gpu_backend
 from hpc_dl.comm.protocol import Array, Op
 from hpc_dl.comm.queue import CommQueue
@@ -28,7 +29,6 @@ from hpc_dl.comm.shm.mapped_files import BufferFile
 from hpc_dl.comm.torch.devices import make_backend
 from hpc_dl.comm.torch.store import dist
 from hpc_dl.core.arrays import gpu_type
-from hpc_dl.core.launcher_env import find_place
 from hpc_dl.core.text import plural
 from hpc_dl.errors import OptionError
 from hpc_dl.torch.backend.call_agreement import Call, check_all_to_all, describe_call

@@ -25,7 +25,6 @@ from torch.nn.parallel import DistributedDataParallel
 from hpc_dl.comm import Op
 from hpc_dl.compress import Policy, compatibility
 from hpc_dl.core.arrays import Parameter, host_view, torch_view
-from hpc_dl.core.compiled_names import uncompiled, uncompiled_keys, uncompiled_name
 from hpc_dl.core.framework_versions import require_version
 from hpc_dl.errors import OptionError, UnsupportedError
 from hpc_dl.sync import Saved, Traffic, state_of_rank
@@ -36,6 +35,7 @@ from hpc_dl.torch.ddp.patches import find_owners
 from hpc_dl.torch.ddp.reducer import DdpReduction, GradBucket, connect
 from hpc_dl.torch.optimizer import traits_of
 from hpc_dl.torch.parameters import NamedParameters
+from hpc_dl.training.compiled_names import uncompiled, uncompiled_keys, uncompiled_name
 from hpc_dl.world import Group
 
 #: The entry of a saved state that identifies its shards; no parameter has this name.

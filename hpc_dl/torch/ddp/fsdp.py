@@ -13,11 +13,11 @@ from torch.distributed.tensor import DTensor
 
 from hpc_dl.comm.streams import keep_alive
 from hpc_dl.core.arrays import Parameter
-from hpc_dl.core.compiled_names import uncompiled_name
 from hpc_dl.errors import UnsupportedError
 from hpc_dl.sync.parameters import ParameterSpec
 from hpc_dl.torch.ddp.patches import reduced_fsdp_parameters
 from hpc_dl.torch.sync.buckets import described
+from hpc_dl.training.compiled_names import uncompiled_name
 
 #: Averages, in place, the gradients of some shards, which are concatenated in a flat tensor.
 AverageShards = Callable[[Sequence[Parameter], torch.Tensor], None]

@@ -17,11 +17,11 @@ from hpc_dl.checkpoint import Checkpointer
 from hpc_dl.checkpoint.divergence.rollback import RolledBack
 from hpc_dl.checkpoint.rehearsal import current_rehearsal
 from hpc_dl.checkpoint.script_checks.stages import check_stage, end_stage
-from hpc_dl.core.skip_list import CountedBatch, Span
 from hpc_dl.errors import CheckpointError, Interrupted, LaunchError, UnsupportedError
 from hpc_dl.torch.lightning.package import Callback, is_a
 from hpc_dl.torch.lightning.patches import Patches
 from hpc_dl.torch.lightning.state import TrainerPart
+from hpc_dl.training.skip_list import CountedBatch, Span
 
 log = logging.getLogger("hpc_dl")
 

@@ -17,11 +17,11 @@ from torch.utils.data import DataLoader, IterableDataset
 from hpc_dl.checkpoint.format.tree import flatten
 from hpc_dl.checkpoint.parts import generators, part_of
 from hpc_dl.checkpoint.parts.generators import savable_generator
-from hpc_dl.core.experiment import how_to_accept
-from hpc_dl.core.omissions import RESIZE_REFUSED
 from hpc_dl.core.text import plural
 from hpc_dl.errors import CheckpointError
+from hpc_dl.runs.experiment import how_to_accept
 from hpc_dl.torch.lightning.package import is_a
+from hpc_dl.training.omissions import RESIZE_REFUSED
 
 State = Mapping[str, Any]
 

@@ -7,7 +7,7 @@ import torch
 from lightning_utilities.core.apply_func import apply_to_collection
 from torchmetrics import Metric
 
-from hpc_dl.core.compiled_names import uncompiled_keys
+from hpc_dl.training.compiled_names import uncompiled_keys
 
 #: The dicts of Lightning's logger connector that hold the latest value of each metric.
 _LATEST = ("_callback_metrics", "_logged_metrics", "_progress_bar_metrics")

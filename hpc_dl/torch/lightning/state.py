@@ -21,9 +21,8 @@ from hpc_dl.checkpoint.divergence.buffers import BufferSlot, buffer_slots
 from hpc_dl.checkpoint.divergence.unsaved_state import remove_param_groups
 from hpc_dl.checkpoint.parts import Part, generators, part_of
 from hpc_dl.checkpoint.parts.on_torch import loading_any_names
-from hpc_dl.core.compiled_names import uncompiled_keys, uncompiled_name
-from hpc_dl.core.experiment import Decision
 from hpc_dl.core.text import plural
+from hpc_dl.runs.experiment import Decision
 from hpc_dl.torch.lightning.best_files import BestFiles
 from hpc_dl.torch.lightning.hidden_state import LIBRARIES
 from hpc_dl.torch.lightning.loaders import TrainLoaders
@@ -33,6 +32,7 @@ from hpc_dl.torch.lightning.objects import decode, encode
 from hpc_dl.torch.lightning.package import is_a
 from hpc_dl.torch.lightning.unsaved_tensors import CarriedGradients, TensorAttributes
 from hpc_dl.torch.trainer_constants import TrainerConstants
+from hpc_dl.training.compiled_names import uncompiled_keys, uncompiled_name
 
 log = logging.getLogger("hpc_dl")
 

@@ -9,9 +9,9 @@ import torch
 from torch.utils._pytree import tree_leaves, tree_map
 from torchmetrics import Metric
 
-from hpc_dl.core.compiled_names import uncompiled_keys, uncompiled_name
 from hpc_dl.core.text import shortened
 from hpc_dl.torch.lightning.hidden_state import LIBRARIES, checksums, is_dense, tensor_checksum
+from hpc_dl.training.compiled_names import uncompiled_keys, uncompiled_name
 
 #: Each rank saves at most this many bytes of attributes, since a checkpoint has those of all ranks.
 SAVED_BYTES = 2**26

@@ -36,12 +36,12 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Any, NamedTuple
 
-from hpc_dl.core.loaded_batches import FailedBatch
 from hpc_dl.core.step_clock import clock
 from hpc_dl.data.sampling.state import Position
 from hpc_dl.errors import OptionError
 from hpc_dl.torch.loading.ranks import warn
 from hpc_dl.torch.loading.source import BatchSource
+from hpc_dl.training.loaded_batches import FailedBatch
 
 #: After this many looks in a row, the script seems to expect a new batch from each.
 _MOST_LOOKS = 10

@@ -4,8 +4,8 @@ from collections.abc import Mapping
 from typing import Any
 
 from hpc_dl import world
-from hpc_dl.core.omissions import warn_of_omission
 from hpc_dl.errors import OptionError
+from hpc_dl.training.omissions import warn_of_omission
 
 
 def with_ranks(options: Mapping[str, Any]) -> dict[str, Any]:

@@ -10,15 +10,15 @@ from typing import Any, NamedTuple
 import torch
 
 from hpc_dl import world
-from hpc_dl.core import samplers
-from hpc_dl.core.loaded_batches import FailedBatch
-from hpc_dl.core.shares import Share, SharedPass
 from hpc_dl.core.step_clock import clock
 from hpc_dl.data.sampling.sampler import ddp_version
 from hpc_dl.errors import OptionError
 from hpc_dl.health.instrumentation import observed
 from hpc_dl.torch.loading.ranks import is_shared
 from hpc_dl.torch.sync.synchronizer import GradientSynchronizer
+from hpc_dl.training import samplers
+from hpc_dl.training.loaded_batches import FailedBatch
+from hpc_dl.training.shares import Share, SharedPass
 
 _REMEDY = (
     "Write `loss = hvd.batch_mean(loss)`, or hvd.batch_sum for a sum. With hvd.DataLoader, you can "

@@ -9,9 +9,9 @@ import torch.distributed as dist
 
 from hpc_dl import world
 from hpc_dl.core.collective_calls import calls
-from hpc_dl.core.loaded_batches import NotedBatch
 from hpc_dl.errors import OptionError
 from hpc_dl.torch.loading.stream_reader import digest_of
+from hpc_dl.training.loaded_batches import NotedBatch
 
 
 def all_ranks(*flags: bool) -> list[bool]:

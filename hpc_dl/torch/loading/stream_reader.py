@@ -14,9 +14,9 @@ import numpy as np
 import torch
 from torch.utils import data
 
-from hpc_dl.core.loaded_batches import NotedBatch
 from hpc_dl.torch.loading.seeds import derive_seed, seeded
 from hpc_dl.torch.loading.workers import failed_batch
+from hpc_dl.training.loaded_batches import NotedBatch
 
 #: Hashing a batch can take half as long as reading it, so after the first few only these are.
 _HASH_EVERY = 32

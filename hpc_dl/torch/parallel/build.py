@@ -14,7 +14,6 @@ from torch.distributed.fsdp import FSDPModule, MixedPrecisionPolicy
 from torch.distributed.tensor import Shard
 from torch.utils.checkpoint import checkpoint
 
-from hpc_dl.core.dynamo import inlined
 from hpc_dl.errors import OptionError, UnsupportedError
 from hpc_dl.sync.parameters import ParameterSpec, check_parameters
 from hpc_dl.torch.basics import device as own_device
@@ -47,6 +46,7 @@ from hpc_dl.torch.pipelining.compilation import (
     whole_graph,
 )
 from hpc_dl.torch.pipelining.schedules import find_schedule
+from hpc_dl.training.dynamo import inlined
 from hpc_dl.world import CallSignature, Mesh, current
 from hpc_dl.world import mesh as make_mesh
 from hpc_dl.world.layout import REMAINING, ModelLimits, check_layout, layouts, limits_of

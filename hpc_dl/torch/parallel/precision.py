@@ -15,7 +15,7 @@ from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_leaves, tree_map_only
 
 from hpc_dl.comm.base import warn_once
-from hpc_dl.core.dynamo import inlined
+from hpc_dl.training.dynamo import inlined
 from hpc_dl.world import rank
 
 #: The layers of torch whose inputs must have the dtype of their weights even under autocast.

@@ -20,10 +20,10 @@ from torch import nn
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.tensor import DTensor, Partial, Placement, Replicate, Shard
 
-from hpc_dl.core.compiled_names import uncompiled_keys
-from hpc_dl.core.dynamo import inlined
 from hpc_dl.torch.parallel.architectures import is_transformers_config
 from hpc_dl.torch.parallel.chunked_loss import DeferredLogits
+from hpc_dl.training.compiled_names import uncompiled_keys
+from hpc_dl.training.dynamo import inlined
 
 _COLUMNS = "colwise"
 _ROWS = "rowwise"

@@ -24,7 +24,6 @@ from torch.overrides import TorchFunctionMode, _get_current_function_mode, _pop_
 from torch.utils._pytree import tree_map, tree_map_only
 from torch.utils.weak import WeakIdKeyDictionary
 
-from hpc_dl.core.dynamo import inlined
 from hpc_dl.errors import MismatchError
 from hpc_dl.torch.pipelining.tracing import (
     LABEL_LOSSES,
@@ -33,6 +32,7 @@ from hpc_dl.torch.pipelining.tracing import (
     storage_owner,
     tensors_of,
 )
+from hpc_dl.training.dynamo import inlined
 
 log = logging.getLogger("hpc_dl")
 _DIVISIONS = {"div", "div_", "divide", "true_divide", "__truediv__", "__itruediv__"}

@@ -6,7 +6,6 @@ from typing import Any
 
 import torch
 
-from hpc_dl.core.compiled_names import uncompiled_name
 from hpc_dl.errors import OptionError, UnsupportedError
 from hpc_dl.torch.functions import broadcast_parameters
 from hpc_dl.torch.pipelining.by_name import (
@@ -42,6 +41,7 @@ from hpc_dl.torch.pipelining.schedules import check_stages, find_schedule
 from hpc_dl.torch.pipelining.stages import RandomStreams, Splitter
 from hpc_dl.torch.pipelining.ties import Weight, move_keeping_ties
 from hpc_dl.torch.pipelining.traced import TracedModel
+from hpc_dl.training.compiled_names import uncompiled_name
 from hpc_dl.world import CallSignature, Mesh, allgather_object, current
 from hpc_dl.world import mesh as make_mesh
 

@@ -15,11 +15,11 @@ from typing import Any
 import torch
 from torch import nn
 
-from hpc_dl.core.compiled_names import uncompiled
 from hpc_dl.errors import OptionError, UnsupportedError
 from hpc_dl.torch.pipelining.patches import Compiler, in_own_frame, remove_compiler
 from hpc_dl.torch.pipelining.probe import is_cache
 from hpc_dl.torch.pipelining.schedules import ScheduleSpec
+from hpc_dl.training.compiled_names import uncompiled
 
 #: The compiler of each module that is to be compiled, by the module's name.
 type Compilers = Mapping[str, Compiler]

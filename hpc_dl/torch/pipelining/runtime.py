@@ -11,14 +11,13 @@ from typing import Any, NamedTuple
 import torch
 
 from hpc_dl.checkpoint.parts.tensor_subclasses import is_dtensor
+from hpc_dl.cluster.key_file import find_key
 from hpc_dl.comm import Op, ThreadsCommunicator
 from hpc_dl.comm.mailbox import PeerFailedError
 from hpc_dl.comm.torch.devices import has_nccl2
 from hpc_dl.comm.torch.failures import LAUNCHER_GRACE
 from hpc_dl.comm.torch.store import dist
 from hpc_dl.core.arrays import NAME_IN_MODEL
-from hpc_dl.core.compiled_names import renamed_like
-from hpc_dl.core.key_file import find_key
 from hpc_dl.errors import (
     CheckpointError,
     HpcDlError,
@@ -62,6 +61,7 @@ from hpc_dl.torch.pipelining.transfers import Groups
 from hpc_dl.torch.sync.clipping import divided_pipelines, reduce_local_gradients
 from hpc_dl.torch.sync.patches import reduce_before_clipping
 from hpc_dl.torch.sync.synchronizer import GradientSynchronizer
+from hpc_dl.training.compiled_names import renamed_like
 from hpc_dl.world import Mesh, ProcessSet, allgather_object, broadcast_object, current
 
 _EQUALLY_OFTEN = (

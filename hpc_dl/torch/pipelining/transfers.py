@@ -16,8 +16,8 @@ from typing import Any, NamedTuple
 import torch
 from torch.distributed.pipelining import PipelineStage
 
+from hpc_dl.cluster.signing import dumps, loads
 from hpc_dl.comm.torch.store import dist
-from hpc_dl.core.signing import dumps, loads
 from hpc_dl.errors import UnsupportedError
 from hpc_dl.torch.pipelining.layout import StageLayout, tensors_in
 

@@ -3,10 +3,10 @@
 import torch
 from torch.nn.modules.batchnorm import _BatchNorm
 
-from hpc_dl.core.dynamo import inlined
-from hpc_dl.core.shares import in_hand
 from hpc_dl.errors import UnsupportedError
 from hpc_dl.torch.sync_batch_norm import SyncBatchNorm, synchronized_class
+from hpc_dl.training.dynamo import inlined
+from hpc_dl.training.shares import in_hand
 
 _KNOWN_FORWARDS = (_BatchNorm.forward, torch.nn.SyncBatchNorm.forward)
 

@@ -11,8 +11,6 @@ import torch
 from torch.utils import _pytree, data
 
 from hpc_dl import world
-from hpc_dl.core.samplers import register_order_state
-from hpc_dl.core.shares import Share
 from hpc_dl.core.step_clock import on_training_thread
 from hpc_dl.data.sampling.batch_split import Division
 from hpc_dl.errors import OptionError
@@ -23,6 +21,8 @@ from hpc_dl.torch.loading.share_checks import IGNORED_SHARES, CheckedPass
 from hpc_dl.torch.loading.workers import torch_loader
 from hpc_dl.torch.preparing.order import Keys, whole_batches
 from hpc_dl.torch.preparing.random_streams import separate_random_states, share_random_states
+from hpc_dl.training.samplers import register_order_state
+from hpc_dl.training.shares import Share
 
 #: The models whose mode tells training from evaluation, by ID.
 prepared_models = weakref.WeakValueDictionary[int, torch.nn.Module]()

@@ -27,11 +27,11 @@ from hpc_dl.comm import Communicator
 from hpc_dl.comm.protocol import Array, stays_alone
 from hpc_dl.comm.small_collectives import differs_across_ranks, max_over_ranks
 from hpc_dl.core.arrays import borrowed_view
-from hpc_dl.core.dynamo import inlined
 from hpc_dl.errors import UnsupportedError
 from hpc_dl.sync.replica_guard import check_replicas
 from hpc_dl.torch.parameters import DescribedName, NamedParameters
 from hpc_dl.torch.sync.patches import observe_normalization_layers
+from hpc_dl.training.dynamo import inlined
 from hpc_dl.world import ProcessSet, current, is_initialized
 from hpc_dl.world.calls import broadcast_bytes, row_of
 

@@ -64,7 +64,7 @@ class SampleWeights:
                 "multiply each pass's loss by sampler.weight instead"
             )
         self._own, self._is_counted = float(number), True
-        if (samplers := sys.modules.get("hpc_dl.core.samplers")) is not None:
+        if (samplers := sys.modules.get("hpc_dl.training.samplers")) is not None:
             samplers.note_sample_count()
 
     @property

@@ -13,8 +13,8 @@ from typing import Any
 import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from hpc_dl.core.dynamo import inlined
 from hpc_dl.torch.parameters import inner_optimizers
+from hpc_dl.training.dynamo import inlined
 from hpc_dl.world import current, is_initialized
 
 #: Returns, for each wrapped optimizer that has some parameters, whether it is within its ``step``.

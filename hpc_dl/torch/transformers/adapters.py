@@ -11,9 +11,9 @@ from typing import Any
 import torch
 from safetensors.torch import load_file, save_file
 
-from hpc_dl.core.compiled_names import uncompiled_keys
 from hpc_dl.core.text import shortened
 from hpc_dl.errors import UnsupportedError
+from hpc_dl.training.compiled_names import uncompiled_keys
 
 log = logging.getLogger("hpc_dl")
 

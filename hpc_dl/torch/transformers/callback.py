@@ -33,13 +33,13 @@ from hpc_dl.checkpoint.rehearsal import current_rehearsal
 from hpc_dl.checkpoint.scheduling.save_scheduler import Interval, SaveScheduler
 from hpc_dl.checkpoint.scheduling.stop import Reason, StopWatcher, exit_after_save
 from hpc_dl.checkpoint.script_checks.stages import check_stage, end_stage
-from hpc_dl.core.launcher_env import find_deadline, real_path
+from hpc_dl.cluster.launcher_env import find_deadline, real_path
 from hpc_dl.core.step_clock import clock
-from hpc_dl.core.sweep_task import current_task
 from hpc_dl.errors import CheckpointError, Interrupted, OptionError, TrainingDivergedError
 from hpc_dl.observe.divergence import Divergence
-from hpc_dl.observe.identity import accepted_patterns
 from hpc_dl.observe.write_queue import write_queue
+from hpc_dl.runs.admission import accepted_patterns
+from hpc_dl.runs.sweep_task import current_task
 from hpc_dl.torch.trainer_constants import TrainerConstants
 from hpc_dl.torch.transformers.checkpoints import (
     admit,

@@ -28,13 +28,13 @@ from hpc_dl.checkpoint.format.files import write_durably
 from hpc_dl.checkpoint.format.tensors import type_name, type_of
 from hpc_dl.checkpoint.format.tree import flatten, unflatten
 from hpc_dl.checkpoint.saving.snapshot import host_array
-from hpc_dl.core.experiment import how_to_accept
-from hpc_dl.core.omissions import RESIZE_REFUSED
-from hpc_dl.core.run_identity import read_object
 from hpc_dl.errors import CheckpointError
+from hpc_dl.runs.experiment import how_to_accept
+from hpc_dl.runs.identity import read_object
 from hpc_dl.torch.transformers.adapters import check_trained, load_trained
 from hpc_dl.torch.transformers.checkpoints import is_whole_archive
 from hpc_dl.torch.transformers.patches import skip_rng_state, unwrap_epochs, wrap_epochs
+from hpc_dl.training.omissions import RESIZE_REFUSED
 
 log = logging.getLogger("hpc_dl")
 

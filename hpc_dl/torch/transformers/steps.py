@@ -10,9 +10,9 @@ from typing import Any
 import torch
 
 from hpc_dl.checkpoint.rehearsal import current_rehearsal
-from hpc_dl.core.compiled_names import uncompiled
 from hpc_dl.torch.patches import with_attribute
 from hpc_dl.torch.transformers.adapters import save_trained
+from hpc_dl.training.compiled_names import uncompiled
 
 
 def checkpoint_folder(trainer: Any) -> Path:

@@ -17,11 +17,10 @@ import numpy as np
 import torch
 from torch.utils._pytree import tree_map
 
+from hpc_dl.cluster.signing import dumps, loads
 from hpc_dl.comm.kernels import share_bounds
 from hpc_dl.comm.protocol import Array
 from hpc_dl.core.arrays import TensorShard, host_view, is_host_device, torch_view
-from hpc_dl.core.dynamo import calls_user_code
-from hpc_dl.core.signing import dumps, loads
 from hpc_dl.errors import OptionError, UnsupportedError
 from hpc_dl.sync.zero.partition import ALIGNMENT
 from hpc_dl.sync.zero.scope import Scope
@@ -38,6 +37,7 @@ from hpc_dl.torch.zero.parameters import (
 from hpc_dl.torch.zero.replicas import ElasticParameters
 from hpc_dl.torch.zero.scope import find_sharding
 from hpc_dl.torch.zero.weights import ForwardWaits
+from hpc_dl.training.dynamo import calls_user_code
 from hpc_dl.world.collectives import gather_objects
 from hpc_dl.world.group import JoinedStep
 

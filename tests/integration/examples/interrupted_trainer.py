@@ -20,9 +20,9 @@ from transformers.trainer_callback import ExportableState
 
 import hpc_dl.torch as hvd
 from hpc_dl.checkpoint.scheduling import save_scheduler
-from hpc_dl.core.stopping import stop_requests
 from hpc_dl.errors import Interrupted, OptionError, TrainingDivergedError
 from hpc_dl.observe.divergence import read_divergence
+from hpc_dl.stopping import stop_requests
 from hpc_dl.transformers import CheckpointCallback, last_checkpoint
 
 hvd.init()

@@ -11,7 +11,7 @@ import pytest
 from job_runs import ROOT, TIMEOUT, Finished, RunJob
 from waiting import wait_until
 
-from hpc_dl.core.launcher_env import ROSTER
+from hpc_dl.cluster.launcher_env import ROSTER
 from hpc_dl.launch.processes import process_environments
 
 pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from launches import TIMEOUT, Launch
 
-from hpc_dl.core.launcher_env import AS_HOROVOD
+from hpc_dl.cluster.launcher_env import AS_HOROVOD
 
 pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
 

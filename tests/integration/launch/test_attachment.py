@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 from launcher_variables import LAUNCHER_VARIABLES
 
-from hpc_dl.core import run_files, start_events, start_record
-from hpc_dl.core.launcher_env import ATTACH, RUN_DIR, STARTED_BEFORE, SUPERVISED_JOB
+from hpc_dl.cluster.launcher_env import ATTACH, RUN_DIR, STARTED_BEFORE, SUPERVISED_JOB
+from hpc_dl.runs import run_files, start_events, start_record
 
 pytestmark = pytest.mark.system
 

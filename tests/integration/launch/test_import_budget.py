@@ -8,7 +8,7 @@ from launches import Launch
 
 pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
 
-MAX_MODULES = 135
+MAX_MODULES = 140
 MAX_LINES = 28_400
 
 STEP = """

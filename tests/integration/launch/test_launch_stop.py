@@ -20,7 +20,7 @@ TRAIN = """
 import numpy as np
 from hpc_dl import world
 from hpc_dl.checkpoint.scheduling.stop import Reason, StopWatcher, exit_after_save
-from hpc_dl.core.launcher_env import find_deadline
+from hpc_dl.cluster.launcher_env import find_deadline
 
 def train(signalled=None):
     world.init_framework("mpi")

@@ -12,7 +12,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.needs("mpirun")]
 #: Each case stops a fit of 2 epochs with 2 steps and 6 validation batches, and then resumes it.
 SCRIPT = """
 import faulthandler, signal, time
-from hpc_dl.core.stopping.stop_requests import defer_signal
+from hpc_dl.stopping.stop_requests import defer_signal
 from hpc_dl.errors import Interrupted
 from hpc_dl.launch.rank import lightning as patches
 patches.save_lightning_on_request()

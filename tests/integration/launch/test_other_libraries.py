@@ -7,7 +7,7 @@ pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
 
 SCRIPT = """
 import torch, torchmetrics, hpc_dl.torch as hvd
-from hpc_dl.observe.provenance import versions
+from hpc_dl.runs.provenance import versions
 
 def mean(**options):
     metric = torchmetrics.MeanMetric(**options)

@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
 SCRIPT = """
 import os, signal
 from pathlib import Path
-from hpc_dl.core.launcher_env import find_place
+from hpc_dl.cluster.launcher_env import find_place
 from hpc_dl.observe.heartbeat import RunPositionWriter
 
 place = find_place()
@@ -33,7 +33,7 @@ if place.rank == 0:
 STRONG = """
 import os, sys
 from pathlib import Path
-from hpc_dl.core.launcher_env import find_place
+from hpc_dl.cluster.launcher_env import find_place
 from hpc_dl.observe.heartbeat import RunPositionWriter
 
 place = find_place()

@@ -10,7 +10,7 @@ import pytest
 from launcher_variables import LAUNCHER_VARIABLES
 from launches import TIMEOUT
 
-from hpc_dl.core.framework_variables import NETWORK_VARIABLES
+from hpc_dl.cluster.framework_variables import NETWORK_VARIABLES
 
 pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
 

@@ -12,8 +12,8 @@ from hpc_dl.checkpoint import Checkpointer
 from hpc_dl.checkpoint.scheduling import save_scheduler, status_exchange
 from hpc_dl.checkpoint.scheduling.stop import SIGNALS
 from hpc_dl.checkpoint.script_checks import accumulation
-from hpc_dl.core import omissions
 from hpc_dl.errors import Interrupted
+from hpc_dl.training import omissions
 
 CLEARS = {
     "optimizer": lambda loop: [x.zero_grad() for x in loop.optimizers],

@@ -13,8 +13,8 @@ from hpc_dl.checkpoint import Checkpointer, CheckpointError
 from hpc_dl.checkpoint.script_checks.constants import _flattened
 from hpc_dl.checkpoint.storage.directory import CheckpointDirectory
 from hpc_dl.comm import run_threads
-from hpc_dl.core.experiment import SCRIPT, Decision, Start
 from hpc_dl.data import ShardedSampler
+from hpc_dl.runs.experiment import SCRIPT, Decision, Relation
 
 SAMPLES = 32
 SCHEDULES = {
@@ -86,9 +86,9 @@ def test_an_accepted_change_gives_the_rates_of_the_new_script(tmp_path, start_as
     run = partial(train, schedule=SCHEDULES[name])
     control = run(tmp_path / "control", 8, **change)
     run(tmp_path / "run", 4)
-    start_as(Start.ACCEPTED)
+    start_as(Relation.ACCEPTED)
     resumed = run(tmp_path / "run", 6, **change)
-    start_as(Start.EQUAL)
+    start_as(Relation.EQUAL)
     resumed += run(tmp_path / "run", 8, **change)
     assert resumed == control[4:]
 
@@ -97,10 +97,10 @@ def test_a_restart_keeps_the_saved_constants_and_remembers_them(tmp_path, start_
     run = partial(train, schedule=SCHEDULES["cosine"])
     control = run(tmp_path / "control", 8)
     run(tmp_path / "run", 4)
-    start_as(Start.RESTART)
+    start_as(Relation.RESTART)
     assert run(tmp_path / "run", 6, lr=0.7, length=16) == control[4:6]
     assert "scheduler.T_max from 8 to 16" in caplog.text
-    start_as(Start.EQUAL)
+    start_as(Relation.EQUAL)
     with pytest.raises(CheckpointError, match="T_max from 8 to 16"):
         run(tmp_path / "run", 8, length=16)
     assert run(tmp_path / "run", 8) == control[6:]
@@ -108,7 +108,7 @@ def test_a_restart_keeps_the_saved_constants_and_remembers_them(tmp_path, start_
 
 def test_another_script_compares_nothing(tmp_path, monkeypatch):
     train(tmp_path, 4)
-    monkeypatch.setattr(CheckpointDirectory, "decision", Decision(Start.REFUSED, [SCRIPT]))
+    monkeypatch.setattr(CheckpointDirectory, "decision", Decision(Relation.REFUSED, [SCRIPT]))
     assert train(tmp_path, 4, lr=0.5) == []
 
 
@@ -148,7 +148,7 @@ class OwnStep(schedules.StepLR):
 )
 def test_a_change_that_cannot_be_applied_is_refused(tmp_path, start_as, first, second, words):
     train(tmp_path, 4, **first)
-    start_as(Start.ACCEPTED)
+    start_as(Relation.ACCEPTED)
     with pytest.raises(CheckpointError, match=words):
         train(tmp_path, 8, **first | second)
 
@@ -205,14 +205,14 @@ def on_ranks(size, folder, stop, name, unit="step", batch=4, epochs=4, scale=0, 
     return results[0]
 
 
-@pytest.mark.parametrize("start", [Start.EQUAL, Start.RESTART, Start.ACCEPTED])
+@pytest.mark.parametrize("start", [Relation.EQUAL, Relation.RESTART, Relation.ACCEPTED])
 @pytest.mark.parametrize("name", ["cosine", "function"])
 def test_a_shifted_schedule_is_refused_with_the_batch_that_continues_it(
     tmp_path, start_as, name, start
 ):
     control = on_ranks(2, tmp_path / "control", 4, name)
     on_ranks(2, tmp_path / "run", 2, name)
-    start_as(start, *["*"] * (start is Start.ACCEPTED))
+    start_as(start, *["*"] * (start is Relation.ACCEPTED))
     assert "pass batch_size=8." in on_ranks(1, tmp_path / "run", 4, name)
     error = on_ranks(4, tmp_path / "run", 4, name)
     assert "pass batch_size=2, or batch_size=8 with global_batch=True" in error
@@ -247,5 +247,5 @@ def test_a_schedule_that_does_not_depend_on_the_ranks_continues(tmp_path, name, 
 def test_a_schedule_by_epochs_is_extended_on_more_ranks(tmp_path, start_as):
     control = on_ranks(2, tmp_path / "control", 4, "cosine", "epoch", epochs=8)
     on_ranks(1, tmp_path / "run", 2, "cosine", "epoch")
-    start_as(Start.ACCEPTED)
+    start_as(Relation.ACCEPTED)
     assert on_ranks(2, tmp_path / "run", 4, "cosine", "epoch", epochs=8) == control[2:]

@@ -15,9 +15,9 @@ from hpc_dl.checkpoint.saving import save_session, unclosed
 from hpc_dl.checkpoint.scheduling.save_scheduler import SaveScheduler
 from hpc_dl.checkpoint.scheduling.stop import StopWatcher
 from hpc_dl.checkpoint.storage import directory
-from hpc_dl.core.experiment import Decision, Start
 from hpc_dl.errors import OptionError
-from hpc_dl.observe import identity
+from hpc_dl.runs import admission
+from hpc_dl.runs.experiment import Decision, Relation
 from unit.checkpoint.test_whole_resume import on_ranks
 
 SAMPLES = torch.linspace(-1, 1, 48).view(12, 4)
@@ -31,7 +31,7 @@ class Script:
     """The objects of one start."""
 
     def __init__(self, folder, loader="torch", tracks_loader=True, **options):
-        identity.trained_models.clear()  # As in a new process.
+        admission.trained_models.clear()  # As in a new process.
         torch.manual_seed(0)
         layers = torch.nn.Linear(4, 8), torch.nn.Dropout(), torch.nn.Linear(8, 1)
         self.model = torch.nn.Sequential(*layers)
@@ -309,7 +309,9 @@ def test_a_run_that_has_stopped_early_continues_only_on_request(tmp_path, monkey
     assert Script(tmp_path / "run", "ours").by_steps(5) == [4]
 
 
-@pytest.mark.parametrize(("start", "expected"), [(Start.RESTART, []), (Start.ACCEPTED, [2, 3])])
+@pytest.mark.parametrize(
+    ("start", "expected"), [(Relation.RESTART, []), (Relation.ACCEPTED, [2, 3])]
+)
 def test_a_restart_after_an_early_stop_trains_nothing(tmp_path, start_as, start, expected):
     Script(tmp_path, "ours").by_steps(4, leave_in=1)
     start_as(start)
@@ -361,13 +363,13 @@ def restored(folder, change=lambda: None, may_change=(), **things):
 def test_a_new_object_keeps_its_state(tmp_path, start_as, way):
     first = torch.nn.Linear(1, 1)
     restored(tmp_path, models={"first": first})
-    identity.trained_models.clear()
+    admission.trained_models.clear()
     models = {"first": torch.nn.Linear(1, 1), "second": torch.nn.Linear(1, 1)}
     initial = models["second"].weight.item()
     with pytest.raises(CheckpointError, match="HPC_DL_MAY_CHANGE=history"):
         restored(tmp_path, models=models, history=[1])
     if way != "named":
-        start_as(Start.ACCEPTED if way == "accepted" else Start.RESTART, "train.py")
+        start_as(Relation.ACCEPTED if way == "accepted" else Relation.RESTART, "train.py")
     names = ["history", "models/second"] if way == "named" else []
     assert restored(tmp_path, may_change=names, models=models, history=[1])["history"] == [1]
     assert [x.weight.item() for x in models.values()] == [first.weight.item(), initial]
@@ -375,7 +377,7 @@ def test_a_new_object_keeps_its_state(tmp_path, start_as, way):
 
 def test_a_renamed_object_is_still_refused(tmp_path, start_as):
     restored(tmp_path, old=[1])
-    start_as(Start.ACCEPTED, "train.py")
+    start_as(Relation.ACCEPTED, "train.py")
     with pytest.raises(CheckpointError, match="unexpected entry 'old'"):
         restored(tmp_path, new=[1])
 
@@ -393,7 +395,7 @@ def test_an_accepted_change_reaches_only_what_training_has_left_alone(tmp_path, 
     restored(tmp_path, train, state=state)
     saved = {"best": 0.5, "args": {"epochs": 2, "sizes": [2]}}
     assert restored(tmp_path, state=create(3))["state"] == saved
-    start_as(Start.ACCEPTED, "--epochs")
+    start_as(Relation.ACCEPTED, "--epochs")
     for epochs in (5, 5, 2):
         expected = {"best": 0.5, "args": {"epochs": epochs, "sizes": [epochs]}, "log": {"a": []}}
         assert restored(tmp_path, state=create(epochs, log={"a": []}))["state"] == expected
@@ -436,7 +438,7 @@ def test_pending_gradients_resume_on_several_ranks(tmp_path, passes, size):
         return model.weight[0].tolist()
 
     def start(size, name, epochs):
-        identity.trained_models.clear()
+        admission.trained_models.clear()
         return on_ranks(size, partial(train, tmp_path / name, epochs))[0]
 
     start(2, "run", 2)

@@ -13,12 +13,10 @@ from random import Random
 import pytest
 
 from hpc_dl.checkpoint import Checkpointer, CheckpointError
-from hpc_dl.core import experiment
-from hpc_dl.core.experiment import Experiment, Process, Start, by_name, decide
 from hpc_dl.errors import OptionError
-from hpc_dl.health.instrumentation import observed
 from hpc_dl.launch.rank import lightning_checkpoints
-from hpc_dl.observe import identity, sources
+from hpc_dl.runs import admission, experiment, inputs, sources
+from hpc_dl.runs.experiment import Experiment, Process, Relation, by_name, decide
 
 pytestmark = pytest.mark.system
 
@@ -35,9 +33,9 @@ def train(command="train.py", step=None, variables="", reads=(), **options):
     """Train for one step as a new process would; return the resumed step and the kind of start."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(sys, "argv", shlex.split(command))
-        patch.setattr(observed, "read", {})
-        patch.setattr(observed, "written", set())
-        patch.setattr(identity, "_predecessors", {})
+        patch.setattr(inputs, "read", {})
+        patch.setattr(inputs, "written", set())
+        patch.setattr(admission, "_predecessors", {})
         sources._checksum.cache_clear()
         for assignment in variables.split():
             patch.setenv(*assignment.split("="))
@@ -79,8 +77,8 @@ def test_another_argument_is_refused_until_it_is_accepted(first, second, name):
     assert remedy == f"HPC_DL_MAY_CHANGE={name}"
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("HPC_DL_MAY_CHANGE", name)
-        assert train(f"train.py {second}") == (1, Start.ACCEPTED)
-    assert train(f"train.py {second}") == (2, Start.EQUAL)
+        assert train(f"train.py {second}") == (1, Relation.ACCEPTED)
+    assert train(f"train.py {second}") == (2, Relation.EQUAL)
 
 
 def test_every_edit_of_a_command_changes_a_setting():
@@ -107,7 +105,7 @@ def test_every_edit_of_a_command_changes_a_setting():
 def test_a_value_may_hold_the_job_and_its_temporary_directory(first, second, is_equal):
     train(f"train.py {first}", variables="SLURM_JOB_ID=7 TMPDIR=/tmp/a")
     done = train(f"./train.py {second}", None, "SLURM_JOB_ID=8 TMPDIR=/tmp/b", may_change=["*"])
-    assert done == (1, Start.EQUAL if is_equal else Start.ACCEPTED)
+    assert done == (1, Relation.EQUAL if is_equal else Relation.ACCEPTED)
 
 
 def test_the_array_index_is_a_setting():
@@ -132,7 +130,7 @@ def test_only_the_first_training_of_the_same_job_is_a_restart(kind, saves, caplo
         with pytest.raises(CheckpointError, match="--date"):
             train("train.py --date 2", variables=start(2, count))
     Path("train.py").write_text("# edited")
-    assert train(f"train.py --date 2 {saves}", variables=start(1, 1)) == (1, Start.RESTART)
+    assert train(f"train.py --date 2 {saves}", variables=start(1, 1)) == (1, Relation.RESTART)
     assert "differs in --date" in caplog.text
     assert "train.py" in caplog.text
     with pytest.raises(CheckpointError, match="--lr"):
@@ -144,15 +142,15 @@ def test_a_job_that_is_requeued_before_its_first_save_keeps_its_place():
     command = "train.py --epochs 2 --finished"
     for count in (0, 1):  # The accepted change has not reached a checkpoint yet.
         variables = f"SLURM_JOB_ID=2 SLURM_RESTART_COUNT={count}"
-        assert train(command, None, variables, may_change=["--*"]) == (1, Start.ACCEPTED)
-    assert train(command, None, "SLURM_JOB_ID=2 SLURM_RESTART_COUNT=2") == (1, Start.RESTART)
+        assert train(command, None, variables, may_change=["--*"]) == (1, Relation.ACCEPTED)
+    assert train(command, None, "SLURM_JOB_ID=2 SLURM_RESTART_COUNT=2") == (1, Relation.RESTART)
 
 
 @pytest.mark.parametrize(("command", "step"), [("evaluate.py", None), ("train.py --test", 1)])
 def test_another_script_or_a_named_step_may_load_but_not_save(command, step):
     train()
     before = files()
-    assert train(f"{command} --finished", step) == (1, Start.REFUSED)
+    assert train(f"{command} --finished", step) == (1, Relation.REFUSED)
     with pytest.raises(CheckpointError, match="another experiment"):
         train(command, step)
     assert files() == before
@@ -167,7 +165,7 @@ def test_a_directory_with_only_a_result_belongs_to_its_experiment():
 
 def test_an_unknown_name_is_reported_only_with_a_difference():
     train("train.py --epochs 1")
-    assert train("train.py --epochs 1", may_change=["epochs"]) == (1, Start.EQUAL)
+    assert train("train.py --epochs 1", may_change=["epochs"]) == (1, Relation.EQUAL)
     with pytest.raises(CheckpointError, match="may_change names epochs, but there is no such"):
         train("train.py --epochs 2", may_change=["epochs"])
     with pytest.raises(OptionError, match="list of names"):
@@ -195,7 +193,7 @@ def test_an_edit_counts_if_the_script_has_read_the_file(file, is_read, counts):
     Path(file).write_text("# second")
     # The second start need not have read it yet.
     start = train("train.py --with=other/named.json", may_change=[file])[1]
-    assert start == (Start.ACCEPTED if counts else Start.EQUAL)
+    assert start == (Relation.ACCEPTED if counts else Relation.EQUAL)
 
 
 SCRIPT = """
@@ -223,7 +221,7 @@ def test_a_real_script_is_compared_by_its_inputs_and_not_by_its_outputs():
         )
         assert done.returncode == code, done.stderr
     assert "differs in config.yaml." in done.stderr
-    outputs = json.loads(Path("checkpoints", identity.EXPERIMENT).read_text())["outputs"]
+    outputs = json.loads(Path("checkpoints", admission.EXPERIMENT).read_text())["outputs"]
     assert outputs == ["early.json", "late.json"]
 
 
@@ -235,7 +233,7 @@ def test_another_model_of_this_process_is_another_trial(monkeypatch):
         with Checkpointer("checkpoints", **options).track(model=model) as checkpoint:
             checkpoint.save((checkpoint.restore(step) or 0) + 1)
 
-    monkeypatch.setattr(identity, "trained_models", {})
+    monkeypatch.setattr(admission, "trained_models", {})
     backbone = torch.nn.Linear(1, 1)
     first, second = (torch.nn.Sequential(backbone, torch.nn.Linear(1, 1)) for _ in range(2))
     trial(first)
@@ -255,7 +253,7 @@ def test_a_trial_of_hydra_has_its_own_overrides(monkeypatch):
     monkeypatch.setitem(sys.modules, "hydra.core.hydra_config", module)
     monkeypatch.setitem(sys.modules, "omegaconf", Namespace(OmegaConf=Namespace(to_container=list)))
     train("train.py -m lr=1,2")
-    assert train("train.py -m lr=1,2,3") == (1, Start.EQUAL)
+    assert train("train.py -m lr=1,2,3") == (1, Relation.EQUAL)
     config.overrides.task = ["lr=2"]
     with pytest.raises(CheckpointError, match="differs in lr="):
         train("train.py -m lr=1,2,3")
@@ -265,7 +263,7 @@ def test_a_notebook_continues_in_a_new_kernel(monkeypatch):
     monkeypatch.setitem(sys.modules, "__main__", Namespace())
     monkeypatch.setitem(sys.modules, "ipykernel", Namespace())
     train("ipykernel_launcher.py -f kernel-1.json")
-    assert train("ipykernel_launcher.py -f kernel-2.json") == (1, Start.EQUAL)
+    assert train("ipykernel_launcher.py -f kernel-2.json") == (1, Relation.EQUAL)
 
 
 @pytest.mark.parametrize(

@@ -15,11 +15,11 @@ from hypothesis import strategies as st
 from hpc_dl.checkpoint import Store
 from hpc_dl.checkpoint.scheduling.save_scheduler import Interval, SaveScheduler
 from hpc_dl.checkpoint.scheduling.stop import Reason, exit_after_save
-from hpc_dl.core.run_files import RECORD
-from hpc_dl.core.stopping import stop_requests
 from hpc_dl.errors import Interrupted
 from hpc_dl.launch.rank import outcome
 from hpc_dl.launch.rank.outcome import SHELL_MARKS, AttachedRecord
+from hpc_dl.runs.run_files import RECORD
+from hpc_dl.stopping import stop_requests
 
 pytestmark = pytest.mark.system
 

@@ -7,7 +7,7 @@ import time
 from hpc_dl.checkpoint import Checkpointer
 from hpc_dl.checkpoint.saving.save_session import SaveSession
 from hpc_dl.checkpoint.scheduling import save_scheduler
-from hpc_dl.core.launcher_env import SAVE_SIGNAL
+from hpc_dl.cluster.launcher_env import SAVE_SIGNAL
 
 
 def test_the_requests_of_many_nodes_leave_time_to_train(tmp_path, monkeypatch):

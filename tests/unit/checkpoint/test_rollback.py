@@ -20,10 +20,10 @@ from hpc_dl.checkpoint.divergence.local_gradients import LocalGradients
 from hpc_dl.checkpoint.divergence.spikes import SpikeDetector
 from hpc_dl.checkpoint.scheduling import save_scheduler
 from hpc_dl.checkpoint.scheduling.stop import SIGNALS
-from hpc_dl.core.skip_list import SkipList, Span
 from hpc_dl.data import ShardedSampler
 from hpc_dl.errors import OptionError, TrainingDivergedError
 from hpc_dl.observe.divergence import ROLLBACKS, read_divergence, read_rollbacks
+from hpc_dl.training.skip_list import SkipList, Span
 
 pytestmark = pytest.mark.system
 

@@ -21,9 +21,9 @@ from hpc_dl.checkpoint.scheduling.stop import (
     StopWatcher,
     exit_after_save,
 )
-from hpc_dl.core.launcher_env import SAVE_SIGNAL
-from hpc_dl.core.stopping.stop_requests import defer_signal
+from hpc_dl.cluster.launcher_env import SAVE_SIGNAL
 from hpc_dl.errors import Interrupted
+from hpc_dl.stopping.stop_requests import defer_signal
 
 pytestmark = pytest.mark.system
 

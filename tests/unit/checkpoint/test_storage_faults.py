@@ -41,7 +41,7 @@ def root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     (root / "0").mkdir(parents=True)
     for name in ("HPC_DL_RUN_DIR", "HPC_DL_TASK"):
         monkeypatch.setenv(name, str(root / "0"))
-    for module in ("checkpoint.format.manifest", "observe.provenance"):
+    for module in ("checkpoint.format.manifest", "runs.provenance"):
         monkeypatch.setattr(f"hpc_dl.{module}.git_commit", lambda _: None)
     monkeypatch.setattr("hpc_dl.checkpoint.format.files.PIECE", 1 << 17)  # Cheaper to allocate.
     monkeypatch.setattr(retries, "RETRY_SECONDS", 120.0)

@@ -11,11 +11,11 @@ from torch.optim.lr_scheduler import CosineAnnealingWarmRestarts, ExponentialLR,
 from hpc_dl import world
 from hpc_dl.checkpoint import Checkpointer, CheckpointError
 from hpc_dl.comm import run_threads
-from hpc_dl.core.omissions import RESIZE_REFUSED
 from hpc_dl.data import ShardedSampler
 from hpc_dl.errors import UnsupportedError
 from hpc_dl.launch.driver import request
 from hpc_dl.launch.driver.request import JobResult, Request, launch_with_restarts
+from hpc_dl.training.omissions import RESIZE_REFUSED
 
 
 def update(model, optimizer):

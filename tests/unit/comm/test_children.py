@@ -6,9 +6,9 @@ import socket
 
 import pytest
 
+from hpc_dl.cluster.launcher_env import RANK_PROCESS, mark_rank
 from hpc_dl.comm import make
 from hpc_dl.comm.factory import is_child_of_rank
-from hpc_dl.core.launcher_env import RANK_PROCESS, mark_rank
 
 Environment = dict[str, str]
 

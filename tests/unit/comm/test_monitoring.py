@@ -4,10 +4,10 @@ from types import SimpleNamespace
 
 import pytest
 
+from hpc_dl.cluster.launcher_env import RANK, ROSTER, ROSTER_SECRET
 from hpc_dl.comm import SerialCommunicator
 from hpc_dl.comm.protocol import MembershipView
 from hpc_dl.comm.tcp import member as membership
-from hpc_dl.core.launcher_env import RANK, ROSTER, ROSTER_SECRET
 from hpc_dl.health import collectives, probe
 from hpc_dl.health.instrumentation import observed
 

@@ -10,12 +10,12 @@ import pytest
 import torch
 import torch.distributed as dist
 
+from hpc_dl.cluster.launcher_env import find_place
 from hpc_dl.comm import Op
 from hpc_dl.comm.torch import communicator as torch_distributed
 from hpc_dl.comm.torch import fault_tolerant as torch_elastic
 from hpc_dl.comm.torch.communicator import SMALL_BYTES, JobRanks, TorchCommunicator
 from hpc_dl.comm.torch.store import JobIdentity, meeting_address
-from hpc_dl.core.launcher_env import find_place
 from hpc_dl.errors import MissingComponentError, OptionError
 from hpc_dl.testing.conformance import CommunicatorConformance, PointToPointConformance
 

@@ -7,11 +7,11 @@ from datetime import timedelta
 import pytest
 from waiting import wait_until
 
+from hpc_dl.cluster.key_file import SECRET_FILE, key_to_compare
 from hpc_dl.comm.torch import store as torch_store
 from hpc_dl.comm.torch.communicator import JobRanks
 from hpc_dl.comm.torch.store import JobIdentity, SignedStore, announce, dist, gather, join_once
 from hpc_dl.core import connection
-from hpc_dl.core.key_file import SECRET_FILE, key_to_compare
 from hpc_dl.errors import LaunchError, OptionError
 from hpc_dl.launch.ports import free_port
 
@@ -96,7 +96,7 @@ def test_different_key_files_fail_all_ranks(join, threads, request, by_torchrun,
 
 
 def test_a_rank_without_a_key_file_fails_the_others_too(join, threads, monkeypatch, tmp_path):
-    monkeypatch.setattr("hpc_dl.core.key_file.job_key", lambda size: b"")
+    monkeypatch.setattr("hpc_dl.cluster.key_file.job_key", lambda size: b"")
     monkeypatch.setenv(SECRET_FILE, str(tmp_path / "missing" / "key"))
     rank_0 = threads.submit(join, 0, scope="job .")
     with pytest.raises(OptionError, match="cannot be created"), key_to_compare(2) as key:

@@ -9,9 +9,9 @@ from types import SimpleNamespace
 import pytest
 import torch
 
+from hpc_dl.cluster.framework_variables import VISIBLE_DEVICES
 from hpc_dl.comm import cuda_builds
 from hpc_dl.comm.torch import devices as torch_devices
-from hpc_dl.core.framework_variables import VISIBLE_DEVICES
 from hpc_dl.errors import LaunchError
 from hpc_dl.health.devices import find_gpus
 from hpc_dl.horovod_build import toolchain

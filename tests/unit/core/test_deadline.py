@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from hpc_dl.cli.options import parse_time
-from hpc_dl.core.launcher_env import find_current_deadline, find_deadline, seconds_left
+from hpc_dl.cluster.launcher_env import find_current_deadline, find_deadline, seconds_left
 from hpc_dl.errors import OptionError
 
 
@@ -53,7 +53,7 @@ def test_squeue_is_called_without_a_variable(squeue: Path) -> None:
 
 
 def test_an_extended_limit_is_found(squeue: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("hpc_dl.core.launcher_env._LAST_SQUEUE_TIMEOUT", 60.0)
+    monkeypatch.setattr("hpc_dl.cluster.launcher_env._LAST_SQUEUE_TIMEOUT", 60.0)
     monkeypatch.setenv("SLURM_JOB_END_TIME", "1010")
     assert find_current_deadline(1000.0) is None  # squeue fails
     for answer, deadline in (("10:00", 1600), ("INVALID", None), ("UNLIMITED", float("inf"))):

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from hpc_dl.core.framework_variables import (
+from hpc_dl.cluster.framework_variables import (
     LAUNCH_ADDRESS,
     LAUNCH_HOSTS,
     LAUNCH_PORT,
@@ -21,7 +21,7 @@ from hpc_dl.core.framework_variables import (
     find_other_node,
     framework_variables,
 )
-from hpc_dl.core.launcher_env import find_place
+from hpc_dl.cluster.launcher_env import find_place
 from hpc_dl.core.network import check_address, device_towards
 from hpc_dl.core.processes import find_ancestor
 from hpc_dl.errors import LaunchError

@@ -10,8 +10,8 @@ from types import SimpleNamespace
 import pytest
 
 from hpc_dl.core.framework_versions import SUPPORTED, check_versions
-from hpc_dl.core.keras_api import default_keras, is_layer
 from hpc_dl.errors import MissingComponentError
+from hpc_dl.training.keras_api import default_keras, is_layer
 
 
 @pytest.mark.parametrize(

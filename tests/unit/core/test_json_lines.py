@@ -7,8 +7,8 @@ import pytest
 
 from hpc_dl.core.json_lines import append_line, parse_object, read_log, read_tails
 from hpc_dl.health.records import FOLDER, HANGS, Hang, append_hang, read_hangs
-from hpc_dl.observe.provenance import Start, read_starts, record_start
-from hpc_dl.observe.run_directory import STARTS
+from hpc_dl.runs.directory import STARTS
+from hpc_dl.runs.provenance import Start, read_starts, record_start
 
 
 def test_a_torn_line_does_not_take_the_next_record_with_it(tmp_path: Path) -> None:

@@ -8,9 +8,7 @@ from typing import NamedTuple
 import pytest
 from launcher_variables import LAUNCHER_VARIABLES
 
-from hpc_dl.comm import choice
-from hpc_dl.comm.choice import HorovodBuild, choose
-from hpc_dl.core.launcher_env import (
+from hpc_dl.cluster.launcher_env import (
     find_launcher,
     find_outer_launchers,
     find_place,
@@ -18,6 +16,8 @@ from hpc_dl.core.launcher_env import (
     scheduled_job,
     was_started_before,
 )
+from hpc_dl.comm import choice
+from hpc_dl.comm.choice import HorovodBuild, choose
 
 
 class Rank(NamedTuple):

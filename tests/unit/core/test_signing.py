@@ -17,17 +17,18 @@ import pytest
 from launcher_variables import LAUNCHER_VARIABLES
 
 from hpc_dl import world
-from hpc_dl.comm.tcp.member import Member
-from hpc_dl.comm.tcp.roster import Peer, Roster
-from hpc_dl.core import connection, signing
-from hpc_dl.core.key_file import SECRET_FILE, find_key
-from hpc_dl.core.launcher_env import (
+from hpc_dl.cluster import signing
+from hpc_dl.cluster.key_file import SECRET_FILE, find_key
+from hpc_dl.cluster.launcher_env import (
     EXPECTED_SIZE,
     LAUNCH_SECRET,
     ROSTER_SECRET,
     SUPERVISOR_SECRET,
 )
-from hpc_dl.core.signing import dumps, job_key, loads
+from hpc_dl.cluster.signing import dumps, job_key, loads
+from hpc_dl.comm.tcp.member import Member
+from hpc_dl.comm.tcp.roster import Peer, Roster
+from hpc_dl.core import connection
 from hpc_dl.errors import HpcDlError, OptionError
 from hpc_dl.launch.driver.request import Request, plan_job
 
@@ -258,7 +259,7 @@ def test_only_loads_and_its_two_readers_of_tensors_unpickle():
         if (count := len(unpickles.findall(path.read_text())))
     }
     assert found == {
-        "hpc_dl/core/signing.py": 1,
+        "hpc_dl/cluster/signing.py": 1,
         "hpc_dl/world/devices.py": 2,
         "hpc_dl/torch/zero/optimizer.py": 1,
     }

@@ -6,8 +6,8 @@ from concurrent.futures import Future, ThreadPoolExecutor
 
 import pytest
 
-from hpc_dl.core.framework_variables import StepMeeting
-from hpc_dl.core.step_meeting import meet
+from hpc_dl.cluster.framework_variables import StepMeeting
+from hpc_dl.cluster.step_meeting import meet
 from hpc_dl.errors import LaunchError
 from hpc_dl.launch.ports import free_port
 

@@ -15,11 +15,11 @@ from hypothesis import strategies as st
 from thread_members import run_elastic_members
 
 from hpc_dl.comm import Communicator, run_threads
-from hpc_dl.core.skip_list import SkipList
 from hpc_dl.data import Blocks, PackedDataset, PackedLoader, ShardedSampler
 from hpc_dl.data.sampling import costs as by_cost
 from hpc_dl.data.sampling import partition
 from hpc_dl.errors import OptionError
+from hpc_dl.training.skip_list import SkipList
 from unit.data.test_packed_reader import numbered
 from unit.data.test_sampler_balance import begin_world_of_thread
 from unit.data.test_sampler_elastic import EVENT, Job

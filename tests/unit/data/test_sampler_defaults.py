@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 
 from hpc_dl import world
-from hpc_dl.core import omissions, samplers
 from hpc_dl.core.step_clock import StepClock
 from hpc_dl.data import ShardedSampler, permutation
 from hpc_dl.errors import OptionError
+from hpc_dl.training import omissions, samplers
 
 
 def job(samples: int, size: int, batch: int, **options: Any) -> list[ShardedSampler]:

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from hpc_dl.core.launcher_env import SAVE_SIGNAL
+from hpc_dl.cluster.launcher_env import SAVE_SIGNAL
 from hpc_dl.health import memory, memory_usage
 from hpc_dl.health.memory import MemoryLog, MemoryWatch, NodeMemoryUsage, read_memory, read_oom_kill
 

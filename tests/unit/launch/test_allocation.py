@@ -17,9 +17,9 @@ from pathlib import Path
 
 import pytest
 
-from hpc_dl.core import task_map
-from hpc_dl.core.framework_variables import LAUNCH_HOSTS, framework_variables
-from hpc_dl.core.launcher_env import find_place, find_starter, mpi_remedy
+from hpc_dl.cluster import task_map
+from hpc_dl.cluster.framework_variables import LAUNCH_HOSTS, framework_variables
+from hpc_dl.cluster.launcher_env import find_place, find_starter, mpi_remedy
 from hpc_dl.errors import MissingComponentError, OptionError
 from hpc_dl.launch.driver import allocation
 from hpc_dl.launch.driver.allocation import (

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from hpc_dl.core.stopping.stop_requests import DeferredSignal, defer_signal
 from hpc_dl.launch.rank import outcome
+from hpc_dl.stopping.stop_requests import DeferredSignal, defer_signal
 
 
 def test_an_outcome_is_told_once_and_not_by_children(tmp_path: Path) -> None:

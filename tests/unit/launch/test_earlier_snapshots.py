@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from hpc_dl.health.instrumentation import FileEvent, observed
+from hpc_dl.core.file_events import FileEvent
+from hpc_dl.health.instrumentation import observed
 from hpc_dl.launch.rank.resume_guard import ResumeGuard
 from hpc_dl.launch.slurm.submission import submit_environment
 from hpc_dl.launch.snapshot import manifest, storage

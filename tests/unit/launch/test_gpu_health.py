@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from hpc_dl.core.framework_variables import VISIBLE_DEVICES
-from hpc_dl.core.gpu_errors import explain_gpu_error
+from hpc_dl.cluster.framework_variables import VISIBLE_DEVICES
+from hpc_dl.cluster.gpu_errors import explain_gpu_error
 from hpc_dl.health import devices
 
 pytestmark = pytest.mark.system

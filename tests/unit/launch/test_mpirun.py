@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from hpc_dl.core.framework_variables import LAUNCH_PORT
-from hpc_dl.core.launcher_env import EXPECTED_SIZE
+from hpc_dl.cluster.framework_variables import LAUNCH_PORT
+from hpc_dl.cluster.launcher_env import EXPECTED_SIZE
 from hpc_dl.core.resources import cores
 from hpc_dl.errors import LaunchError, MissingComponentError, OptionError
 from hpc_dl.launch.driver import mpirun

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from hpc_dl.core.framework_variables import LAUNCH_HOSTS, framework_variables
-from hpc_dl.core.launcher_env import START_TIMEOUT, find_place, start_timeout
+from hpc_dl.cluster.framework_variables import LAUNCH_HOSTS, framework_variables
+from hpc_dl.cluster.launcher_env import START_TIMEOUT, find_place, start_timeout
 from hpc_dl.errors import OptionError
 from hpc_dl.launch import worker
 
@@ -119,7 +119,7 @@ def test_rank_0_warns_if_tf_config_is_too_long(rank, size, installed, warns, mon
 
 def test_all_ranks_get_tf_config_or_none_does(monkeypatch):
     for limit in range(280, 400):
-        monkeypatch.setattr("hpc_dl.core.framework_variables._LONGEST", limit)
+        monkeypatch.setattr("hpc_dl.cluster.framework_variables._LONGEST", limit)
         first, last = (
             "TF_CONFIG" in framework_variables(find_place(environ), environ)
             for environ in (environment(0, 16), environment(15, 16))

@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 from fake_slurm import Job
 
-from hpc_dl.core.run_files import SAVES
 from hpc_dl.launch.rank import resume_guard
 from hpc_dl.launch.restarts.files import read_lines
+from hpc_dl.runs.run_files import SAVES
 
 pytestmark = pytest.mark.system
 

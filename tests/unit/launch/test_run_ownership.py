@@ -13,11 +13,11 @@ from click.testing import CliRunner, Result
 
 from hpc_dl.checkpoint import Checkpointer, CheckpointError
 from hpc_dl.cli import main
-from hpc_dl.core.experiment import Start
 from hpc_dl.launch.rank import lightning_checkpoints
 from hpc_dl.launch.restarts.ending import FINISHED, Ending, write_ending
 from hpc_dl.launch.slurm import arrays, record
-from hpc_dl.observe import identity, sources
+from hpc_dl.runs import admission, sources
+from hpc_dl.runs.experiment import Relation
 
 #: Keeps the script and the variables of the last job. scontrol knows the jobs that have a file.
 SBATCH = """#!/bin/sh
@@ -121,7 +121,7 @@ def test_resume_accepts_its_arguments_and_submit_is_compared(enter: Enter) -> No
     hpc_dl("resume", "again", "--", "--epochs=9")
     enter("again")
     with Checkpointer("checkpoints") as checkpoint:
-        assert checkpoint._decision[:2] == (Start.ACCEPTED, ["--epochs"])
+        assert checkpoint._decision[:2] == (Relation.ACCEPTED, ["--epochs"])
     assert train() == 2
     assert "differs in --epochs" in hpc_dl("status", "again").output
     submit("again", "--", "0.5")
@@ -178,7 +178,7 @@ def test_what_lightning_has_found_by_itself_is_checked(
     submit("a", "--", "a")
     submit("b", "--", "b")
     enter("a")
-    marked = {lightning_checkpoints.KEY: identity.new_facts()}
+    marked = {lightning_checkpoints.KEY: admission.new_facts()}
     lightning_checkpoints.check(Path("last.ckpt"), marked, True, True)
     enter("b")
     monkeypatch.setenv("HPC_DL_STARTED_BEFORE", "1")

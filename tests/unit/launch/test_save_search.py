@@ -12,13 +12,13 @@ from types import SimpleNamespace
 import pytest
 from fake_slurm import Job
 
-from hpc_dl.core import run_files
+from hpc_dl.core.file_events import FileEvent
 from hpc_dl.health import ledger, records
-from hpc_dl.health.instrumentation import FileEvent
 from hpc_dl.launch.rank import progress
 from hpc_dl.launch.restarts import evidence
 from hpc_dl.launch.slurm import record
-from hpc_dl.observe import heartbeat, run_directory, step_times
+from hpc_dl.observe import heartbeat, step_times
+from hpc_dl.runs import directory, run_files
 from hpc_dl.sync.auto import step_recorder
 
 
@@ -151,6 +151,6 @@ def test_such_a_start_does_not_count_towards_the_limit(tmp_path: Path) -> None:
 def test_none_of_our_records_counts_as_the_state_of_a_script() -> None:
     """`progress` repeats these names, because it must not import their modules before a script."""
     names = [heartbeat.POSITION, step_times.FILE, step_recorder.FILE, record.SUBMIT]
-    names += [run_directory.METRICS, run_directory.STARTS, run_directory.SUMMARY]
+    names += [directory.METRICS, directory.STARTS, directory.SUMMARY]
     names += [f"{ledger.FOLDER}/0", f"{records.FOLDER}/0", run_files.RESTARTS]
     assert [name for name in names if not name.startswith(progress._OURS)] == []

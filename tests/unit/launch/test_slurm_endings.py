@@ -10,12 +10,12 @@ from pathlib import Path
 import pytest
 from fake_slurm import Job
 
-from hpc_dl.core.run_files import RESTARTS
-from hpc_dl.core.start_events import CRASHED, Event
 from hpc_dl.launch.restarts.diagnosis import find_crash
 from hpc_dl.launch.restarts.ending import FAILED, FINISHED, RAN_TO_END, STOPPED, read_ending
 from hpc_dl.launch.restarts.files import read_lines
 from hpc_dl.launch.slurm import record, supervisor
+from hpc_dl.runs.run_files import RESTARTS
+from hpc_dl.runs.start_events import CRASHED, Event
 
 pytestmark = pytest.mark.system
 

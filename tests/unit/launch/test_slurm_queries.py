@@ -5,7 +5,7 @@ import subprocess
 
 import pytest
 
-from hpc_dl.core import launcher_env
+from hpc_dl.cluster import launcher_env
 from hpc_dl.launch.slurm import programs, scontrol
 
 

@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 from fake_slurm import Job, ranks
 
-from hpc_dl.core.run_files import HANGS, OOM_KILL
 from hpc_dl.health.restarts import read_restarts
 from hpc_dl.launch.restarts.diagnosis import REPEATED, Failure, explain_failure, find_faulty_nodes
 from hpc_dl.launch.restarts.ending import DEVICE_ERROR, FAILED, HANG, HUNG, OUT_OF_MEMORY, Ending
@@ -20,6 +19,7 @@ from hpc_dl.launch.restarts.policy import (
     decide,
     record_restart,
 )
+from hpc_dl.runs.run_files import HANGS, OOM_KILL
 
 pytestmark = pytest.mark.system
 
@@ -220,7 +220,9 @@ def test_a_hung_job_restarts_in_its_allocation(job: Job, template: str) -> None:
 def test_the_verdict_needs_no_file(job: Job) -> None:
     record = {"message": "rank 1 sleeps", "state": "ended", "began": 5.0, "faulty_hosts": []}
     record |= {"hosts": ["n2"], "ranks": [1], "members": []}
-    code = f"import os; from hpc_dl.core.verdict import *; send_verdict(os.environ, {record})"
+    code = (
+        f"import os; from hpc_dl.runs.verdict_socket import *; send_verdict(os.environ, {record})"
+    )
     sends = shlex.join([sys.executable, "-c", code]) + "; exit 137"
     assert job.start(starts(sends, ranks("finished")))[:2] == (0, "finished")
     assert [entry[1:3] for entry in read_restarts(job.run)] == [(HANG, RESTART)]

@@ -7,7 +7,7 @@ from shutil import copytree
 import pytest
 
 from hpc_dl.cli.run_status import last_error
-from hpc_dl.core.launcher_env import find_place
+from hpc_dl.cluster.launcher_env import find_place
 from hpc_dl.launch.protocol import ExitReport
 from hpc_dl.launch.rank import outcome
 from hpc_dl.launch.slurm import record

@@ -579,7 +579,7 @@ def test_trackers_record_the_submitted_commit(project, monkeypatch):
     script = """\
 import json, os
 from hpc_dl.launch.snapshot.activation import without_snapshot
-from hpc_dl.observe.provenance import git_commit
+from hpc_dl.runs.provenance import git_commit
 tags = json.loads(os.environ["MLFLOW_RUN_CONTEXT"])
 print(os.environ["WANDB_GIT_COMMIT"], tags["mlflow.source.git.commit"], git_commit(__file__))
 assert tags["mlflow.source.git.branch"] == "main"

@@ -125,7 +125,7 @@ def test_each_run_has_a_directory_of_its_own(here: Path, monkeypatch: pytest.Mon
     """Also where two are submitted in one second."""
     now = datetime(2026, 12, 18, 15)
     clock = type("Clock", (datetime,), {"now": staticmethod(lambda: now)})
-    monkeypatch.setattr("hpc_dl.observe.run_directory.datetime", clock)
+    monkeypatch.setattr("hpc_dl.runs.directory.datetime", clock)
     for arguments in (("--lr", "1"), ("--lr", "2")):
         assert hpc_dl("submit", "train.py", "--", *arguments).exit_code == 0
     runs = sorted((here / "runs").iterdir())

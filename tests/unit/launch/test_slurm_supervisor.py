@@ -10,12 +10,12 @@ from pathlib import Path
 import pytest
 from fake_slurm import Job, ranks
 
-from hpc_dl.core.start_events import ENDED, SCRIPT, Event
 from hpc_dl.launch.restarts.ending import SIGNAL, Ending
 from hpc_dl.launch.restarts.policy import END, REQUEUE, RESTART, Restarts, decide
-from hpc_dl.launch.restarts.verdict import Start, classify
+from hpc_dl.launch.restarts.verdict import EndedStart, classify
 from hpc_dl.launch.slurm import submission, supervisor
 from hpc_dl.launch.slurm.site import load
+from hpc_dl.runs.start_events import ENDED, SCRIPT, Event
 
 pytestmark = pytest.mark.system
 
@@ -33,7 +33,7 @@ def job(tmp_path: Path) -> Job:
 
 def ending(exit_code: int, outcome: str = "", **facts: object) -> Ending:
     word, _, reason = outcome.partition(" ")
-    return classify(Start(exit_code, [Event(ENDED, SCRIPT, word, reason)], **facts)).ending
+    return classify(EndedStart(exit_code, [Event(ENDED, SCRIPT, word, reason)], **facts)).ending
 
 
 @pytest.mark.parametrize(

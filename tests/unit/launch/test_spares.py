@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from hpc_dl.core.framework_variables import expand_hosts
+from hpc_dl.cluster.framework_variables import expand_hosts
 from hpc_dl.errors import OptionError
 from hpc_dl.launch.slurm import spare_command, spares
 from hpc_dl.launch.slurm.spares import NODE_FILE, Spares, narrow_variables

@@ -11,7 +11,7 @@ import pytest
 from waiting import wait_until
 
 from hpc_dl.core.processes import start_time
-from hpc_dl.core.run_files import BY_CLOCK
+from hpc_dl.runs.run_files import BY_CLOCK
 
 pytestmark = pytest.mark.system
 
@@ -20,7 +20,7 @@ TIMEOUT = 120
 RANK = """
 import os, signal, sys, time
 from pathlib import Path
-from hpc_dl.core.stopping import stop_requests
+from hpc_dl.stopping import stop_requests
 from hpc_dl.health.threads import start_hidden
 
 def note_read(event, arguments):
@@ -307,7 +307,7 @@ def test_an_earlier_sigusr1_does_not_replace_the_request(tmp_path: Path) -> None
     """A script may also use the signal to dump its stacks."""
     body = """
 from pathlib import Path
-from hpc_dl.core.stopping import stop_requests
+from hpc_dl.stopping import stop_requests
 received = []
 signal.signal(signal.SIGUSR1, lambda *_: received.append(1))
 stop_requests.POLL_INTERVAL = stop_requests.SIGNAL_TIMEOUT = 0.01

@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 from fake_slurm import Job, ranks
 
-from hpc_dl.core.run_files import PRIVATE_HISTORY
 from hpc_dl.health.restarts import read_restarts
 from hpc_dl.launch.restarts.diagnosis import Failure
 from hpc_dl.launch.restarts.ending import (
@@ -21,6 +20,7 @@ from hpc_dl.launch.restarts.ending import (
 )
 from hpc_dl.launch.restarts.policy import END, record_restart
 from hpc_dl.launch.slurm import record
+from hpc_dl.runs.run_files import PRIVATE_HISTORY
 
 pytestmark = pytest.mark.system
 

@@ -6,13 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from hpc_dl.core import start_record
-from hpc_dl.core.old_marks import read_marks
-from hpc_dl.core.start_events import Event
 from hpc_dl.launch.restarts.ending import CANCEL, FINISHED, PREEMPTION, SIGNAL, TIME_LIMIT
 from hpc_dl.launch.restarts.evidence import read_record
 from hpc_dl.launch.restarts.policy import END, Restarts, decide
-from hpc_dl.launch.restarts.verdict import Start, classify
+from hpc_dl.launch.restarts.verdict import EndedStart, classify
+from hpc_dl.runs import start_record
+from hpc_dl.runs.old_marks import read_marks
+from hpc_dl.runs.start_events import Event
 
 ECC = "RuntimeError: CUDA error: uncorrectable ECC error encountered"
 FATAL = "Fatal Python error: Segmentation fault"
@@ -167,7 +167,7 @@ TABLE = [
 ]
 
 
-def judge(start: Start) -> tuple[str, str]:
+def judge(start: EndedStart) -> tuple[str, str]:
     ending = classify(start).ending
     decision = decide(ending, Restarts())
     assert (decision.exit_code == 0) == (ending.state == FINISHED)
@@ -177,7 +177,7 @@ def judge(start: Start) -> tuple[str, str]:
 @pytest.mark.parametrize(("names", "code", "facts", "result", "cause"), TABLE)
 def test_the_verdict(names: str, code: int | None, facts: dict, result: str, cause: str) -> None:
     events = [EVENTS[name] for name in names.split()]
-    assert judge(Start(code, events, **facts)) == (result, cause)
+    assert judge(EndedStart(code, events, **facts)) == (result, cause)
 
 
 @pytest.fixture
@@ -219,7 +219,7 @@ def test_stored_events_give_the_same_verdict(tmp_path: Path, supervisor: str) ->
             for path in folder.glob("*.jsonl"):
                 path.unlink()
         events = read_record(str(run), with_left=True) + others
-        assert list(judge(Start(code, events, **facts))) == expected, names
+        assert list(judge(EndedStart(code, events, **facts))) == expected, names
 
 
 FOREIGN = [
@@ -252,7 +252,7 @@ def test_a_damaged_line_never_finishes_a_start(record: Path, names: str, damage:
         path.write_bytes(damage + b"\n" + whole)
         assert start_record.read(record) == before
         path.write_bytes(damage)
-        assert judge(Start(0, read_record(str(record.parents[1]))))[0] != FINISHED, path.name
+        assert judge(EndedStart(0, read_record(str(record.parents[1]))))[0] != FINISHED, path.name
         path.write_bytes(whole)
 
 

@@ -11,7 +11,7 @@ from click.testing import CliRunner
 
 from hpc_dl.cli import main
 from hpc_dl.cli.run_health import read_goodput
-from hpc_dl.core.launcher_env import LAUNCHED, RUN_DIR, RankPlacement
+from hpc_dl.cluster.launcher_env import LAUNCHED, RUN_DIR, RankPlacement
 from hpc_dl.core.peak_flops import PEAK_TFLOPS, peak_flops, peak_of
 from hpc_dl.core.step_clock import REDUCTION, REPORT, StepClock, set_flops
 from hpc_dl.errors import OptionError

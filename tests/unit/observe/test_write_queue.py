@@ -222,7 +222,7 @@ def test_reports_precede_a_stop_whose_step_is_saved_already(
     reporter: Reporter, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Interrupted, "raised", False)
-    monkeypatch.setattr("hpc_dl.core.stopping.stop_requests._has_saved_and_stopped", False)
+    monkeypatch.setattr("hpc_dl.stopping.stop_requests._has_saved_and_stopped", False)
     monkeypatch.setattr(signal, "signal", lambda *_: None)
     checkpoint = Checkpointer(tmp_path / "saves").track(x=np.zeros(3))
     checkpoint.save(2)

@@ -17,8 +17,8 @@ from support.loader_seeds import start_anew
 from torch.utils import data
 
 import hpc_dl.torch as hvd
-from hpc_dl.core import omissions
 from hpc_dl.errors import OptionError
+from hpc_dl.training import omissions
 
 pytestmark = pytest.mark.filterwarnings("ignore:This DataLoader will create", "ignore:.*fork")
 

@@ -18,11 +18,11 @@ from torch.utils import data
 
 import hpc_dl.torch as hvd
 from hpc_dl.checkpoint import Checkpointer
-from hpc_dl.core import omissions
-from hpc_dl.core.skip_list import SkipList, Span
 from hpc_dl.data import ShardedSampler
 from hpc_dl.errors import OptionError
 from hpc_dl.torch.loading import draws, seeds
+from hpc_dl.training import omissions
+from hpc_dl.training.skip_list import SkipList, Span
 
 pytestmark = pytest.mark.filterwarnings("ignore:This DataLoader will create", "ignore:.*fork")
 

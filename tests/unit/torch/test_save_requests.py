@@ -12,7 +12,7 @@ import hpc_dl.torch as hvd
 from hpc_dl.checkpoint import Store
 from hpc_dl.checkpoint.scheduling import save_scheduler
 from hpc_dl.cli import main
-from hpc_dl.core.launcher_env import SAVE_SIGNAL
+from hpc_dl.cluster.launcher_env import SAVE_SIGNAL
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]
 

@@ -7,9 +7,9 @@ import torch
 
 import hpc_dl.torch as hvd
 from hpc_dl.checkpoint.script_checks import stages
-from hpc_dl.core import omissions
 from hpc_dl.errors import CheckpointError
-from hpc_dl.observe import identity
+from hpc_dl.runs import admission
+from hpc_dl.training import omissions
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]
 
@@ -94,7 +94,7 @@ def test_a_higher_limit_continues_with_a_warning(train, tmp_path):
 
 
 def test_another_model_is_refused_unless_it_is_accepted(train, tmp_path, monkeypatch):
-    monkeypatch.setattr(identity, "trained_models", {})
+    monkeypatch.setattr(admission, "trained_models", {})
     models = [new_model(), new_model()]
     train(models[0], tmp_path, 2)
     with pytest.raises(CheckpointError, match="differs in model"):

@@ -14,7 +14,7 @@ from importlib.machinery import ModuleSpec, PathFinder
 from types import ModuleType
 from typing import Any
 
-from hpc_dl.core.launcher_env import AS_HOROVOD, runs_as_horovod
+from hpc_dl.cluster.launcher_env import AS_HOROVOD, runs_as_horovod
 
 _DIRECTORY = os.path.dirname(os.path.abspath(__file__))
 #: Horovod's packages that have a counterpart of the same name. ``hpc_dl.data`` is unrelated.

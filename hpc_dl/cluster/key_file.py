@@ -6,8 +6,8 @@ import stat
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
-from hpc_dl.core.launcher_env import is_one_step
-from hpc_dl.core.signing import KEY_BYTES, job_key, signature
+from hpc_dl.cluster.launcher_env import is_one_step
+from hpc_dl.cluster.signing import KEY_BYTES, job_key, signature
 from hpc_dl.errors import LaunchError, OptionError
 
 #: Names the file. With the value ``none``, the job runs without a key.

@@ -17,7 +17,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import NoReturn
 
-from hpc_dl.core.launcher_env import SAVE_SIGNAL, rank_label
+from hpc_dl.cluster.launcher_env import SAVE_SIGNAL, rank_label
 from hpc_dl.errors import OptionError
 
 #: Seconds for a rank to shut down after a failure. The default is what torchrun allows.

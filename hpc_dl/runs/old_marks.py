@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import List
 
 from hpc_dl.core.json_lines import parse_object, read_log
-from hpc_dl.core.run_files import OUTCOME
-from hpc_dl.core.start_events import (
+from hpc_dl.runs.run_files import OUTCOME
+from hpc_dl.runs.start_events import (
     ASKED,
     BEGAN,
     CONTINUED,

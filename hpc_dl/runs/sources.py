@@ -10,9 +10,11 @@ from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
 
-from hpc_dl.core.launcher_env import SNAPSHOT, real_path
-from hpc_dl.core.run_identity import named_path
-from hpc_dl.health.instrumentation import CONFIGURATION, observed, unwatched_files
+from hpc_dl.cluster.launcher_env import SNAPSHOT, real_path
+from hpc_dl.core.file_events import unwatched_files
+from hpc_dl.runs import inputs
+from hpc_dl.runs.identity import named_path
+from hpc_dl.runs.inputs import CONFIGURATION
 
 #: The most modules, and the most configuration files. Every manifest lists them.
 _MAX_FILES = 250
@@ -84,7 +86,7 @@ def written_files(outside: Path | None = None) -> set[str]:
     file = current_program().file
     if file is None:
         return set()
-    paths = observed.written.intersection(list(observed.read))
+    paths = inputs.written.intersection(list(inputs.read))
     if outside is not None:
         paths = {path for path in paths if not Path(path).is_relative_to(outside)}
     return {_name(path, _home(file)) for path in paths}
@@ -140,7 +142,7 @@ def _configuration_files(program: Program) -> Iterator[str]:
         return
     # A configuration in Python is run, which cannot be told from an import.
     yield from sorted(path for path in named if path.endswith(".py"))
-    for path in list(observed.read):
+    for path in list(inputs.read):
         if path in named or any(_configures(path, folder) for folder in project):
             yield path
 

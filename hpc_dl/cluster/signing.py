@@ -11,7 +11,7 @@ import secrets
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from hpc_dl.core.launcher_env import (
+from hpc_dl.cluster.launcher_env import (
     EXPECTED_SIZE,
     LAUNCH_SECRET,
     LOCAL_ROSTER,

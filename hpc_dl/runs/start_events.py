@@ -1,4 +1,4 @@
-"""The typed events of one start of a job, which `hpc_dl.core.start_record` stores.
+"""The typed events of one start of a job, which `hpc_dl.runs.start_record` stores.
 
 The supervisor imports this module under Python 3.6.
 """

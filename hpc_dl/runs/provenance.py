@@ -14,10 +14,10 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from hpc_dl.cluster.launcher_env import COMMIT, runs_as_horovod
 from hpc_dl.core.json_lines import append_line, parse_fields, read_log
-from hpc_dl.core.launcher_env import COMMIT, runs_as_horovod
 from hpc_dl.core.programs import describe_commit, git
-from hpc_dl.observe.run_directory import STARTS
+from hpc_dl.runs.directory import STARTS
 
 #: Libraries whose versions may change a result.
 LIBRARIES = (

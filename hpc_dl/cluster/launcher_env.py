@@ -14,7 +14,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
-from hpc_dl.core.task_map import find_task_map, is_flux_task
+from hpc_dl.cluster.task_map import find_task_map, is_flux_task
 from hpc_dl.errors import OptionError
 
 log = logging.getLogger("hpc_dl.comm")
@@ -498,7 +498,7 @@ def find_current_deadline(now: float) -> float | None:
 
 
 def _query_time_left(job: str, timeout: float) -> str:
-    from hpc_dl.core.slurm_commands import run_slurm
+    from hpc_dl.cluster.slurm_commands import run_slurm
 
     answer = run_slurm(["squeue", "--noheader", "--jobs", job, "--format", "%L"], timeout)
     answer.check_returncode()
@@ -544,7 +544,7 @@ def seconds_left(text: str) -> float | None:
 
 
 def _parse_time_left(line: str) -> float | None:
-    from hpc_dl.core.slurm_durations import parse_duration
+    from hpc_dl.cluster.slurm_durations import parse_duration
 
     left = parse_duration(line)
     if left is None:

@@ -4,7 +4,7 @@ import os
 import re
 import sys
 
-from hpc_dl.core.launcher_env import SHARED_GPUS, find_place
+from hpc_dl.cluster.launcher_env import SHARED_GPUS, find_place
 from hpc_dl.core.text import plural
 
 _OUT_OF_MEMORY = re.compile(

@@ -18,10 +18,10 @@ from contextlib import suppress
 from pathlib import Path
 from types import FrameType
 
-from hpc_dl.core import start_events, start_record
 from hpc_dl.core.processes import has_handler, peer_of
-from hpc_dl.core.run_files import BY_CLOCK
-from hpc_dl.core.start_events import ASKED, BEGAN, CONTINUED, RANK, SAVED, UNHANDLED, WORKER, Event
+from hpc_dl.runs import start_events, start_record
+from hpc_dl.runs.run_files import BY_CLOCK
+from hpc_dl.runs.start_events import ASKED, BEGAN, CONTINUED, RANK, SAVED, UNHANDLED, WORKER, Event
 
 #: Seconds between two reads of the request file in a small job.
 POLL_INTERVAL = 1.0

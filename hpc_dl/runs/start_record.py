@@ -18,8 +18,8 @@ from pathlib import Path
 from typing import Any, List, Optional, Tuple
 
 from hpc_dl.core.json_lines import append_line, parse_fields, read_log
-from hpc_dl.core.old_marks import write_marks
-from hpc_dl.core.start_events import BEGAN, CONTINUED, CRASHED, ENDED, LEFT, SUPERVISOR, Event
+from hpc_dl.runs.old_marks import write_marks
+from hpc_dl.runs.start_events import BEGAN, CONTINUED, CRASHED, ENDED, LEFT, SUPERVISOR, Event
 
 _FILE = re.compile(r"(\d+)\.([a-z]+)\.([a-z]+)\.jsonl")
 _OPENING = (BEGAN, CONTINUED)

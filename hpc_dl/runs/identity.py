@@ -11,7 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from hpc_dl.core.launcher_env import RUN_DIR, SUPERVISOR, real_path
+from hpc_dl.cluster.launcher_env import NEW_RUN_DIR, RUN_DIR, SUPERVISOR, real_path
 from hpc_dl.core.retries import is_transient, retry
 from hpc_dl.errors import CheckpointError
 
@@ -20,6 +20,9 @@ CONTINUE_FROM = "HPC_DL_CONTINUE_FROM"
 SUBMIT = "submit.json"
 #: The template in the ``submit.json`` of a job that the user's own batch script has started.
 OWN_SCRIPT = "own script"
+#: A file on the launcher's machine, in which the coordinator names the run directory that the
+#: script has chosen. It is set only if the launcher was given none.
+CHOSEN_RUN = "HPC_DL_CHOSEN_RUN_FILE"
 
 
 class Run(NamedTuple):
@@ -29,6 +32,21 @@ class Run(NamedTuple):
     id: str = ""
     submission: Mapping[str, Any] = {}
     """The contents of ``submit.json``, if ``hpc-dl submit`` or ``resume`` has queued this job."""
+
+
+def run_directory(environ: Mapping[str, str]) -> Path | None:
+    """Return the job's run directory, which may not exist yet, or None if it has none."""
+    named = environ.get(RUN_DIR) or environ.get(NEW_RUN_DIR)
+    return Path(named).absolute() if named else None
+
+
+def chosen_run(environ: Mapping[str, str]) -> str:
+    """Return the run directory that the script has chosen instead of the default, if it has."""
+    if not environ.get(RUN_DIR):
+        with suppress(KeyError, OSError):
+            if os.lstat(environ[CHOSEN_RUN]).st_uid == os.geteuid():  # Anybody can write to /tmp.
+                return os.fsdecode(Path(environ[CHOSEN_RUN]).read_bytes())
+    return ""
 
 
 def current_run() -> Run:

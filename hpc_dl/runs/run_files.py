@@ -42,7 +42,7 @@ NODES = "nodes"
 #: Has a line for each of the last starts in a row that have made no progress: its job, its
 #: requeue count, and the Unix time at which it began.
 UNSAVED = "unsaved"
-#: The record of the current start; see `hpc_dl.core.start_record`.
+#: The record of the current start; see `hpc_dl.runs.start_record`.
 RECORD = "ranks"
 #: Has an entry for each start of a job that has supervised a command in the run directory.
 STARTS = "starts"

@@ -15,10 +15,10 @@ import threading
 import time
 from collections.abc import Iterator, Mapping
 
+from hpc_dl.cluster.framework_variables import StepMeeting, find_meeting, framework_variables
+from hpc_dl.cluster.launcher_env import RankPlacement, start_timeout
+from hpc_dl.cluster.signing import drawn_key
 from hpc_dl.core.connection import AuthenticatedListener, connect, recv_json, send_json
-from hpc_dl.core.framework_variables import StepMeeting, find_meeting, framework_variables
-from hpc_dl.core.launcher_env import RankPlacement, start_timeout
-from hpc_dl.core.signing import drawn_key
 from hpc_dl.core.text import list_ranks
 from hpc_dl.errors import LaunchError
 

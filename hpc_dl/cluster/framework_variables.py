@@ -5,7 +5,7 @@ that their own launchers would set.
 
 The order of a Slurm step's node list says nothing about its ranks: Slurm 26.05 numbers the tasks in
 the order of its topology, but lists the nodes by name. Rank 0's node is therefore taken from the
-launcher's task map, or else from rank 0 itself, through `hpc_dl.core.step_meeting`.
+launcher's task map, or else from rank 0 itself, through `hpc_dl.cluster.step_meeting`.
 """
 
 import binascii
@@ -17,8 +17,8 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from hpc_dl.core.launcher_env import AS_HOROVOD, EXPECTED_SIZE, FLUX, RankPlacement
-from hpc_dl.core.task_map import TaskMap, allocated_slots, find_task_map, pmix_node_of_rank_0
+from hpc_dl.cluster.launcher_env import AS_HOROVOD, EXPECTED_SIZE, FLUX, RankPlacement
+from hpc_dl.cluster.task_map import TaskMap, allocated_slots, find_task_map, pmix_node_of_rank_0
 from hpc_dl.errors import OptionError
 
 #: A list that expands to more hosts than this is a typo, and could exhaust the memory.

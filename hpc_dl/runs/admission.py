@@ -1,4 +1,4 @@
-"""Apply the rule of `hpc_dl.core.experiment` to this process and a checkpoint directory.
+"""Apply the rule of `hpc_dl.runs.experiment` to this process and a checkpoint directory.
 
 Two files in the directory complement its checkpoints. `EXPERIMENT` describes the last start that
 was admitted, whether or not it has saved. `_COMMANDS` has the commands that the digests stand for,
@@ -22,20 +22,22 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from hpc_dl.core import experiment
-from hpc_dl.core.experiment import Decision, Experiment, Process, Start, by_name
-from hpc_dl.core.files import replace_file
-from hpc_dl.core.json_lines import append_line, parse_object, read_log
-from hpc_dl.core.launcher_env import (
+from hpc_dl.cluster.launcher_env import (
     LAUNCHED,
     STARTED_BEFORE,
     find_place,
     real_path,
     scheduled_job,
 )
+from hpc_dl.core.file_events import unwatched_files
+from hpc_dl.core.files import replace_file
+from hpc_dl.core.json_lines import append_line, parse_object, read_log
 from hpc_dl.core.redaction import redact_words
-from hpc_dl.core.run_files import SAVES, SUPERVISED_START
-from hpc_dl.core.run_identity import (
+from hpc_dl.core.text import shortened
+from hpc_dl.errors import OptionError
+from hpc_dl.runs import experiment, sources
+from hpc_dl.runs.experiment import Decision, Experiment, Process, Relation, by_name
+from hpc_dl.runs.identity import (
     CONTINUE_FROM,
     Run,
     current_run,
@@ -43,13 +45,11 @@ from hpc_dl.core.run_identity import (
     is_copy,
     is_inside,
     read_object,
+    run_directory,
 )
-from hpc_dl.core.sweep_task import current_task
-from hpc_dl.core.text import shortened
-from hpc_dl.errors import OptionError
-from hpc_dl.health.instrumentation import unwatched_files, watch_configurations
-from hpc_dl.health.settings import run_directory
-from hpc_dl.observe import sources
+from hpc_dl.runs.inputs import watch_configurations
+from hpc_dl.runs.run_files import SAVES, SUPERVISED_START
+from hpc_dl.runs.sweep_task import current_task
 
 log = logging.getLogger("hpc_dl.checkpoint")
 
@@ -73,7 +73,7 @@ with suppress(OptionError):  # `init` reports the launcher's invalid variables.
         watch_configurations()
 
 
-class Verdict(NamedTuple):
+class Admission(NamedTuple):
     """The result of `judge`."""
 
     decision: Decision
@@ -185,7 +185,7 @@ def accepted_patterns(may_change: Iterable[str]) -> list[str]:
 @unwatched_files()
 def judge(
     path: Path, facts: Mapping[str, Any] | None, may_change: Sequence[str], loading: str = ""
-) -> Verdict:
+) -> Admission:
     """Decide whether this start may continue the checkpoints in a directory. It writes nothing.
 
     Args:
@@ -196,7 +196,7 @@ def judge(
     """
     last = read_object(path / EXPERIMENT)
     if facts is None and not last:
-        return Verdict(Decision(may_change=may_change), "", new_facts())
+        return Admission(Decision(may_change=may_change), "", new_facts())
     # Before the first copy to the shared directory is complete, only the nodes have checkpoints.
     saved = Experiment.from_facts(last if facts is None else facts)
     outputs = last.get("outputs", ())
@@ -216,13 +216,13 @@ def judge(
     )
     is_given = is_shared or is_accepted(path, saved.run)
     decision = experiment.decide(saved, this, may_change, admitted, is_given, is_copied)
-    if decision.start != Start.REFUSED:
-        return Verdict(decision, "", new_facts(saved.id))
+    if decision.start != Relation.REFUSED:
+        return Admission(decision, "", new_facts(saved.id))
     if facts is None:
-        return Verdict(Decision(may_change=may_change), "", new_facts())
+        return Admission(Decision(may_change=may_change), "", new_facts())
     details = _explain(decision, saved, this, saved_command(path, facts))
     refusal = experiment.describe_refusal(path, decision.refused, details, loading)
-    return Verdict(decision, refusal, new_facts(saved.id))
+    return Admission(decision, refusal, new_facts(saved.id))
 
 
 def _explain(decision: Decision, saved: Experiment, this: Process, command: str) -> str:
@@ -298,7 +298,7 @@ def report_changes(path: Path, decision: Decision) -> None:
     """Name the settings that have changed, in the log and in ``hpc-dl status``."""
     if not decision.changes:
         return
-    cause = "a restart" if decision.start == Start.RESTART else "a start with accepted changes"
+    cause = "a restart" if decision.start == Relation.RESTART else "a start with accepted changes"
     text = f"{cause} continues {path}, and differs in {shortened(list(decision.changes))}"
     log.warning("%s", text)
     if (run := run_directory(os.environ)) is not None:
@@ -321,18 +321,18 @@ def remember_model(directory: Path, parameters: Iterable[object]) -> None:
 
 
 def compare_model(
-    directory: Path, parameters: Iterable[object], verdict: Verdict, loading: str = ""
-) -> Verdict:
+    directory: Path, parameters: Iterable[object], verdict: Admission, loading: str = ""
+) -> Admission:
     """Add to a verdict that this process has trained another model in the directory, if it has."""
     earlier = trained_models.get(real_path(directory), [])
     if all(old() is new for old, new in zip(earlier, _ends(parameters), strict=False)):
         return verdict
     decision = verdict.decision.with_change(experiment.MODEL)
-    if decision.start != Start.REFUSED:
+    if decision.start != Relation.REFUSED:
         return verdict._replace(decision=decision)
     details = "This process has trained another model object there, as in an earlier trial or fold."
     refusal = experiment.describe_refusal(directory, decision.refused, details, loading)
-    return Verdict(decision, refusal, verdict.facts)
+    return Admission(decision, refusal, verdict.facts)
 
 
 def _ends(parameters: Iterable[object]) -> list[object]:

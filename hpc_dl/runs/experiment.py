@@ -2,7 +2,7 @@
 
 A checkpoint is continued by a start with equal settings, or by a restart of the job that saved it.
 Any other start is refused, unless the user has accepted every difference. `decide` is that rule,
-as a pure function; `hpc_dl.observe.identity` collects its arguments.
+as a pure function; `hpc_dl.runs.admission` collects its arguments.
 
 Others may read a checkpoint, and any argument may be a secret. So a checkpoint stores the names of
 the settings, and only salted digests of their values.
@@ -20,7 +20,7 @@ from functools import cache
 from typing import Any, NamedTuple
 
 from hpc_dl.core.redaction import redact_words
-from hpc_dl.core.run_identity import current_run
+from hpc_dl.runs.identity import current_run
 
 #: Patterns for the settings that may differ from those of the checkpoint, separated by commas.
 MAY_CHANGE = "HPC_DL_MAY_CHANGE"
@@ -47,7 +47,7 @@ _OPTION = re.compile(r"(--[A-Za-z][\w.-]*)(?:=(.*))?|(-[A-Za-z])(.+)?", re.DOTAL
 _ASSIGNMENT = re.compile(r"[+~]*([A-Za-z_][\w./@-]*=)([^=].*)", re.DOTALL)
 
 
-class Start(StrEnum):
+class Relation(StrEnum):
     """The relation between a start and the checkpoint that it finds."""
 
     EQUAL = "equal"
@@ -63,7 +63,7 @@ class Start(StrEnum):
 class Decision(NamedTuple):
     """The result of `decide`."""
 
-    start: Start = Start.EQUAL
+    start: Relation = Relation.EQUAL
     changes: Sequence[str] = ()
     """The names of the settings that differ."""
     may_change: Sequence[str] = ()
@@ -81,15 +81,15 @@ class Decision(NamedTuple):
     @property
     def may_load(self) -> bool:
         """Whether the start may load the checkpoint, as another script may to evaluate it."""
-        return self.start != Start.REFUSED or SCRIPT in self.changes
+        return self.start != Relation.REFUSED or SCRIPT in self.changes
 
     def with_change(self, name: str) -> "Decision":
         """Add a difference that only the user can accept, because no restart explains it."""
-        if self.start == Start.REFUSED:
+        if self.start == Relation.REFUSED:
             return self._replace(changes=[*self.changes, name])
         if self.accepts(name):
-            return self._replace(start=Start.ACCEPTED, changes=[*self.changes, name])
-        return self._replace(start=Start.REFUSED, changes=[name])
+            return self._replace(start=Relation.ACCEPTED, changes=[*self.changes, name])
+        return self._replace(start=Relation.REFUSED, changes=[name])
 
 
 class Former(NamedTuple):
@@ -207,7 +207,7 @@ def decide(
         is_copy: Whether the two runs are copies of each other, and it lies outside of this one.
     """
     changes = differences(saved, this) + [RUN] * is_copy
-    decision = Decision(Start.EQUAL, changes, ["*"] if is_given else list(may_change))
+    decision = Decision(Relation.EQUAL, changes, ["*"] if is_given else list(may_change))
     admitted = admitted or {}
     # A restart counts once: what its job script runs next in that directory is another training.
     unused = {job: x for job, x in this.starts.items() if admitted.get(job) != x}
@@ -218,12 +218,12 @@ def decide(
         is_restart = this.is_requeued and saved.run_id == this.run_id and unused == this.starts
     if may_restart and is_restart:
         was_resumed = bool(changes) and this.submitted != saved.submitted
-        return decision._replace(start=Start.ACCEPTED if was_resumed else Start.RESTART)
+        return decision._replace(start=Relation.ACCEPTED if was_resumed else Relation.RESTART)
     if not decision.refused:
-        return decision._replace(start=Start.ACCEPTED if changes or is_given else Start.EQUAL)
+        return decision._replace(start=Relation.ACCEPTED if changes or is_given else Relation.EQUAL)
     if may_restart and _is_later_start(unused, admitted):  # The job was stopped before it saved.
-        return decision._replace(start=Start.ACCEPTED if this.submitted else Start.RESTART)
-    return decision._replace(start=Start.REFUSED)
+        return decision._replace(start=Relation.ACCEPTED if this.submitted else Relation.RESTART)
+    return decision._replace(start=Relation.REFUSED)
 
 
 def _is_later_start(starts: Mapping[str, str], earlier: Mapping[str, str]) -> bool:
