@@ -44,7 +44,11 @@ def in_salloc(
     [
         ("--gres=gpu:2", ()),
         pytest.param("--ntasks-per-node=2 --gres=gpu:4", (), marks=pytest.mark.slow),
-        ("--ntasks-per-node=1 --gpus-per-task=2", ("--nproc_per_node=gpu",)),
+        pytest.param(
+            "--ntasks-per-node=1 --gpus-per-task=2",
+            ("--nproc_per_node=gpu",),
+            marks=pytest.mark.slow,
+        ),
     ],
 )
 def test_ranks_fill_the_allocation(
@@ -71,6 +75,7 @@ def test_ranks_connect_in_a_batch_script(
     assert sorted(lines) == [f"[{rank}] {spec} 2 2.0" for rank in range(2)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("action", "code", "cause"),
     [("os.kill(os.getpid(), 9)", 137, "SIGKILL"), ("raise KeyError('y' * 2000)", 1, "KeyError")],

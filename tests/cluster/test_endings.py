@@ -68,6 +68,7 @@ def status(cluster: Cluster, folder: Path) -> dict[str, object]:
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "event",
     [
@@ -109,6 +110,7 @@ def test_a_cancelled_run_is_resumed_and_is_no_success(cluster: Cluster, tmp_path
     assert status(cluster, tmp_path)["state"] == "finished"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fault", "code", "reason"),
     [

@@ -39,6 +39,7 @@ def test_the_batch_script_of_the_readme(site: UsersCluster) -> None:
     assert site.users.readable_with("bob", SECRET) == []
 
 
+@pytest.mark.slow
 def test_a_colleague_sees_that_a_submitted_run_has_failed(site: UsersCluster) -> None:
     site.users.write("fail.py", "raise SystemExit(3)")
     options = ("--wait", "--run-dir=run", "--set=preflight=false", f"--set=environment.A={SECRET}")
@@ -69,6 +70,7 @@ with Checkpointer(os.environ["HPC_DL_RUN_DIR"] + "/checkpoints") as checkpoint:
 """
 
 
+@pytest.mark.slow
 def test_the_advice_for_the_copy_of_a_colleagues_run_works(site: UsersCluster) -> None:
     site.users.write("count.py", COUNTER)
     submit = ("hpc-dl", "submit", "count.py", "--wait", "--set=preflight=false", "--run-dir")

@@ -67,6 +67,7 @@ def test_a_time_limit_a_preemption_and_a_dead_node_do_not_change_the_weights(
     assert job.weights() == control.weights()
 
 
+@pytest.mark.slow
 def test_a_job_is_requeued_only_if_it_has_stopped_on_the_warning(
     cluster: Cluster, tmp_path: Path
 ) -> None:

@@ -11,6 +11,7 @@ pytestmark = [pytest.mark.system, pytest.mark.needs("slurm")]
 HELLO = "from mpi4py import MPI\nprint('trained on', MPI.Get_processor_name(), flush=True)\n"
 
 
+@pytest.mark.slow
 def test_a_slow_network_ends_the_job_and_excludes_no_node(cluster: Cluster, tmp_path: Path) -> None:
     (tmp_path / "hello.py").write_text(HELLO)
     options = ("--nodes=2", "--set=allreduce_bandwidth=100000", "--run-dir=run", "--wait")

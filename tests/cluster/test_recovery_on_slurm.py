@@ -48,6 +48,7 @@ def test_a_job_on_healthy_nodes_restarts_in_its_allocation(
         assert f"rank 1 on h2 has been at failing_training.py:{line} " in log, log
 
 
+@pytest.mark.slow
 def test_a_job_is_requeued_without_a_node_with_ecc_errors(cluster: Cluster, tmp_path: Path) -> None:
     add_nvidia_smi(tmp_path, "h2")
     code, log = submit(cluster, tmp_path, "ecc", "--gpus-per-node=1")

@@ -138,6 +138,7 @@ def test_another_job_needs_its_nodes(cluster: Cluster, tmp_path: Path, digits: P
     assert digest(run) == digest(digits)
 
 
+@pytest.mark.slow
 def test_preemption_without_a_grace_time(cluster: Cluster, tmp_path: Path) -> None:
     """With PreemptMode=CANCEL, Slurm does not requeue the job."""
     (tmp_path / "preempted.py").write_text(PREEMPTED)

@@ -20,6 +20,7 @@ def weights(_cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> str:
     return SteeredJob(_cluster, folder, "srun python train.py").finish()
 
 
+@pytest.mark.slow
 def test_a_spare_replaces_a_node_that_slurm_has_marked_down(
     cluster: Cluster, tmp_path: Path, weights: str
 ) -> None:

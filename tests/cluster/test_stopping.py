@@ -56,6 +56,7 @@ def test_no_step_is_lost(cluster: Cluster, bench: Any, event: str) -> None:
             assert outcome.lost == 0, outcome.log
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "per", ["job", *(pytest.param(per, marks=pytest.mark.slow) for per in ("", "rank", "node"))]
 )
@@ -88,6 +89,7 @@ print("has saved", flush=True)
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "command",
     [
@@ -119,6 +121,7 @@ def test_cancel_lets_the_step_finish_and_nothing_else_start(
     assert "Reason=Dependency" in cluster.slurm("scontrol", "show", "job", dependent)
 
 
+@pytest.mark.slow
 def test_cancel_does_not_wait_for_a_script_that_handles_only_sigterm(
     cluster: Cluster, tmp_path: Path
 ) -> None:

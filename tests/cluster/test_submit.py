@@ -53,6 +53,7 @@ def test_an_unchanged_ddp_script_trains_on_two_nodes(cluster: Cluster, tmp_path:
     assert list(map(float, weights.values())) == pytest.approx([expected] * 2, abs=1e-10), log
 
 
+@pytest.mark.slow
 def test_the_digits_are_learned_on_two_nodes(cluster: Cluster, digits: Path) -> None:
     assert json.loads((digits / "summary.json").read_text())["world_size"] == 4
     # Once, which ranks are where.
@@ -70,6 +71,7 @@ def test_the_digits_are_learned_on_two_nodes(cluster: Cluster, digits: Path) -> 
     )
 
 
+@pytest.mark.slow
 def test_mpirun_starts_them_too(cluster: Cluster, tmp_path: Path) -> None:
     done = cluster.hpc_dl(
         *(tmp_path, "submit", TRAINING, *TWO_BY_TWO, "--run-dir", "run", "--wait"),
@@ -79,6 +81,7 @@ def test_mpirun_starts_them_too(cluster: Cluster, tmp_path: Path) -> None:
     assert json.loads((tmp_path / "run" / "summary.json").read_text())["world_size"] == 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("mpi", "checked"), [("none", "true"), ("pmi2", "false")])
 def test_ranks_that_do_not_find_each_other_end_the_job(
     cluster: Cluster, tmp_path: Path, mpi: str, checked: str
@@ -95,6 +98,7 @@ def test_ranks_that_do_not_find_each_other_end_the_job(
     assert ("a world of" in log) == (checked == "false")
 
 
+@pytest.mark.slow
 def test_the_script_needs_nothing_of_ours_to_be_submitted(cluster: Cluster, tmp_path: Path) -> None:
     (tmp_path / "hello.py").write_text(HELLO)
     printed = cluster.hpc_dl(tmp_path, "submit", "hello.py", *TWO_BY_TWO, "--dry-run")

@@ -58,6 +58,7 @@ def test_logs_follow_a_job_to_its_end(cluster: Cluster, tmp_path: Path) -> None:
         assert follower.wait(TIMEOUT) == 0
 
 
+@pytest.mark.slow
 def test_one_waits_for_another_and_both_are_cancelled(cluster: Cluster, tmp_path: Path) -> None:
     start(cluster, tmp_path, "a")
     start(cluster, tmp_path, "b", "--after", "a")
@@ -72,6 +73,7 @@ def test_one_waits_for_another_and_both_are_cancelled(cluster: Cluster, tmp_path
     assert "nothing to cancel" in again.stderr
 
 
+@pytest.mark.slow
 def test_a_cancelled_training_stays_so_until_it_is_resumed(
     cluster: Cluster, tmp_path: Path
 ) -> None:
@@ -88,6 +90,7 @@ def test_a_cancelled_training_stays_so_until_it_is_resumed(
     assert log.count("begins at step 0 ") == 1
 
 
+@pytest.mark.slow
 def test_a_run_directory_belongs_to_one_job(cluster: Cluster, tmp_path: Path) -> None:
     """Of the tool, which asks first, and of a script that was handed in twice."""
     start(cluster, tmp_path, "run")
@@ -105,6 +108,7 @@ def test_a_run_directory_belongs_to_one_job(cluster: Cluster, tmp_path: Path) ->
     assert reaches(cluster, tmp_path, "run", "finished")
 
 
+@pytest.mark.slow
 def test_the_controller_goes_away_and_comes_back(cluster: Cluster, tmp_path: Path) -> None:
     start(cluster, tmp_path, "run")
     log = tmp_path / "run" / "job.log"
@@ -122,6 +126,7 @@ def test_the_controller_goes_away_and_comes_back(cluster: Cluster, tmp_path: Pat
     assert reaches(cluster, tmp_path, "run", "finished")
 
 
+@pytest.mark.slow
 def test_a_full_disk_ends_the_job_with_its_reason(cluster: Cluster, tmp_path: Path) -> None:
     (tmp_path / "fill.py").write_text(
         "import os, pathlib\n"

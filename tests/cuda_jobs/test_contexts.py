@@ -67,6 +67,7 @@ def test_the_first_use_of_the_gpu():
     assert [FIRST_USES[int(number)] for number in failed] == []
 
 
+@pytest.mark.slow
 def test_a_mask_that_is_set_after_init(launch):
     mask = "os.environ['CUDA_VISIBLE_DEVICES'] = str(own); own = 0"
     launch(SCRIPT.format(f"hvd.init(); {mask}; torch.zeros(1, device='cuda:0')"))

@@ -30,6 +30,7 @@ def test_our_collectives_and_those_of_torch_run_over_nccl(launch):
     assert "through the host" not in output
 
 
+@pytest.mark.slow
 def test_sharing_by_accident_is_an_error_in_a_slurm_job(launch):
     output = launch(ONLY_HVD, fails=True, SLURM_JOB_ID="7", **ONE_GPU)
     assert "ranks 0 and 1 use the same GPU" in output

@@ -38,7 +38,7 @@ def test_the_mock_itself(launch):
 @pytest.mark.parametrize(
     "script",
     [
-        pytest.param(scripts("docs/bring-your-script.md")[0], id="ddp"),
+        pytest.param(scripts("docs/bring-your-script.md")[0], id="ddp", marks=pytest.mark.slow),
         pytest.param(scripts("docs/quickstart.md")[0], id="quickstart"),
         *(
             pytest.param(text, id=f"README.md-{number}", marks=SLOW)
@@ -150,6 +150,7 @@ def test_the_benchmark_of_make_test_gpu(hpc_dl):
     assert "One rank" not in output
 
 
+@pytest.mark.slow
 def test_the_loader_pins_its_batches_and_not_the_state_of_a_stream(launch):
     script = """
 import random, torch

@@ -41,6 +41,7 @@ def python(*arguments, **variables):
     return done.stdout + done.stderr
 
 
+@pytest.mark.slow
 def test_keras_trains_on_two_gpus(hpc_dl):
     output = hpc_dl("launch", "-n", 2, "--max-restarts=0", TRAINING)
     assert "using NCCL on 2 GPUs" in output

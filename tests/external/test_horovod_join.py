@@ -23,6 +23,7 @@ for last in (0, hvd.size() - 1):
 """
 
 
+@pytest.mark.slow
 def test_any_rank_may_join_last(tmp_path):
     (tmp_path / "train.py").write_text(SCRIPT)
     # Without glibc's checks, the allocator's padding hides an overflow on up to six ranks.

@@ -86,7 +86,12 @@ def launch(
 
 @pytest.mark.parametrize(
     ("version", "scheduler"),
-    [(4, "PBS"), (5, "PBS"), (5, "LSF"), pytest.param(4, "LSF", marks=pytest.mark.slow)],
+    [
+        (4, "PBS"),
+        pytest.param(5, "PBS", marks=pytest.mark.slow),
+        pytest.param(5, "LSF", marks=pytest.mark.slow),
+        pytest.param(4, "LSF", marks=pytest.mark.slow),
+    ],
 )
 def test_ranks_start_inside_the_job(tmp_path: Path, version: int, scheduler: str) -> None:
     script = SUM if version == 4 else WITHOUT_MPI
@@ -95,6 +100,7 @@ def test_ranks_start_inside_the_job(tmp_path: Path, version: int, scheduler: str
     assert sorted(done.stdout.splitlines()) == [f"[0] {version} 2 1", f"[1] {version} 2 3"]
 
 
+@pytest.mark.slow
 def test_version_4_reports_a_failed_rank_on_one_machine(tmp_path: Path) -> None:
     script = SUM + "raise SystemExit(7 * MPI.COMM_WORLD.rank)"
     done = launch(tmp_path, site(4, "", tmp_path), script, "-n", "2", "--mpirun", "mpiexec")

@@ -100,11 +100,13 @@ def test_a_colleague_restores_without_write_access_while_the_owner_trains(users:
     assert (owner.returncode, "failed" in rest) == (0, False), rest
 
 
+@pytest.mark.slow
 def test_a_directory_that_cannot_be_created_is_an_error(users: Users) -> None:
     output = users.run("bob", *TRAIN, code=1, DIRECTORY="../release")
     assert "../release: Permission denied" in output
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", [0o2775, 0o3775], ids=["shared", "sticky"])
 @pytest.mark.parametrize("umask", [0o022, 0o077], ids=["022", "077"])
 def test_the_leftovers_of_a_colleague_are_not_fatal(users: Users, mode: int, umask: int) -> None:
@@ -123,6 +125,7 @@ def test_the_leftovers_of_a_colleague_are_not_fatal(users: Users, mode: int, uma
     assert len(list(folder.glob("step-*/manifest.json"))) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("umask", [0o022, pytest.param(0o077, marks=pytest.mark.slow)])
 def test_a_colleague_who_may_write_is_locked_out_of_a_running_job(users: Users, umask: int) -> None:
     users.run("alice", "mkdir", "checkpoints", umask=0o002)
@@ -134,6 +137,7 @@ def test_a_colleague_who_may_write_is_locked_out_of_a_running_job(users: Users, 
     assert re.search("checkpoints is used by .*user alice", output), output
 
 
+@pytest.mark.slow
 def test_lightning_passes_over_the_private_checkpoint_of_a_colleague(users: Users) -> None:
     users.run("bob", "touch", "hpc_ckpt_2.ckpt", umask=0o077)
     users.run("alice", "touch", "hpc_ckpt_1.ckpt", umask=0o077)
@@ -157,6 +161,7 @@ def test_node_local_copies_are_private_and_per_user(users: Users) -> None:
     assert found == dict.fromkeys(UIDS.values(), 0o700)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("leftover", ["mkdir -m 777", "ln -s ../alice"])
 def test_a_node_local_name_that_is_taken_is_not_used(users: Users, leftover: str) -> None:
     variables = {"LOCAL": str(users.shm), "ACTIONS": "step"}
@@ -210,6 +215,7 @@ def test_a_run_of_0_5_0_is_continued_only_by_its_command(users: Users, release: 
     ]
 
 
+@pytest.mark.slow
 def test_a_private_run_is_refused_with_a_remedy(users: Users) -> None:
     users.run("alice", "mkdir", "private", umask=0o077)
     for command, run in (("report", "private"), ("status", "private/a"), ("top", "private/a")):
@@ -217,6 +223,7 @@ def test_a_private_run_is_refused_with_a_remedy(users: Users) -> None:
         assert output.startswith(f"Error: you may not enter {run}; ask the run's owner")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("private", ["runs", "runs/a"])
 def test_a_search_that_finds_no_run_names_a_private_directory(users: Users, private: str) -> None:
     users.run("alice", "mkdir", "-p", "runs/a")
@@ -228,6 +235,7 @@ def test_a_search_that_finds_no_run_names_a_private_directory(users: Users, priv
     assert "may not" not in users.run("alice", "hpc-dl", "status", "12", code=2)
 
 
+@pytest.mark.slow
 @pytest.mark.needs("mpirun")
 def test_a_colleague_sees_that_a_launch_has_failed_but_no_secret(users: Users) -> None:
     launch = ("hpc-dl", "launch", "-n", 2, "--run-dir=runs/a", "train.py", "--hub_token", SECRET)

@@ -88,7 +88,7 @@ def test_goes_on_as_if_it_had_not_ended(folder, monkeypatch, device):
     assert_same_training(resumed, straight)
 
 
-@pytest.mark.system
+@pytest.mark.slow
 @pytest.mark.parametrize("shard", [None, pytest.param("optimizer", marks=not_on_jax)])
 @pytest.mark.parametrize("optimizer_is", ["unbuilt", "built", "scaling"])
 def test_ranks_may_have_numbered_their_objects_differently(folder, optimizer_is, shard):
@@ -130,7 +130,9 @@ def test_numbered_paths_of_earlier_releases_are_matched_in_any_order():
     assert (first.numpy()[0], second.numpy()[0]) == (1, 2)
 
 
-@pytest.mark.parametrize("shard", [None, pytest.param("optimizer", marks=not_on_jax)])
+@pytest.mark.parametrize(
+    "shard", [None, pytest.param("optimizer", marks=[not_on_jax, pytest.mark.slow])]
+)
 def test_a_nan_batch_does_not_cost_the_finite_checkpoint(folder, shard):
     keras.utils.set_random_seed(0)
     net = keras.Sequential([keras.layers.Input((2,)), keras.layers.Dense(2)])

@@ -122,7 +122,15 @@ def test_replicas_stay_equal_and_learn(spec):
 
 
 @pytest.mark.ranks(3, suite="system")
-@pytest.mark.parametrize("spec", ["onebit", "topk:ratio=0.05", "powersgd:rank=2", "int8"])
+@pytest.mark.parametrize(
+    "spec",
+    [
+        pytest.param("onebit", marks=pytest.mark.slow),
+        "topk:ratio=0.05",
+        "powersgd:rank=2",
+        pytest.param("int8", marks=pytest.mark.slow),
+    ],
+)
 def test_bytes_on_the_wire_are_counted(spec, device):
     net = network(device)
     optimizer = wrapped(net, policy_of([only("*", spec, min_bytes=0, min_ndim=0)]))
@@ -175,7 +183,11 @@ def test_warm_up_is_the_dense_control_to_the_bit(device):
 
 @pytest.mark.parametrize(
     ("options", "every"),
-    [({}, 1), ({"shard": "optimizer"}, 1), ({"strategy": "diloco:every=25"}, 25)],
+    [
+        ({}, 1),
+        pytest.param({"shard": "optimizer"}, 1, marks=pytest.mark.slow),
+        pytest.param({"strategy": "diloco:every=25"}, 25, marks=pytest.mark.slow),
+    ],
     ids=["plain", "zero", "diloco"],
 )
 def test_eden_sends_the_first_hundred_steps_uncompressed(options, every):
@@ -207,7 +219,14 @@ def test_a_cast_by_name_is_horovods_cast():
     assert_same_training([weights(by_name)], [weights(by_class)])
 
 
-@pytest.mark.parametrize("spec", ["onebit", "topk:ratio=0.05", "powersgd:rank=2"])
+@pytest.mark.parametrize(
+    "spec",
+    [
+        pytest.param("onebit", marks=pytest.mark.slow),
+        "topk:ratio=0.05",
+        pytest.param("powersgd:rank=2", marks=pytest.mark.slow),
+    ],
+)
 def test_accumulated_gradients_are_compressed_once(spec):
     once, twice = network(), network()
     take(once, wrapped(once, spec, lr=0.5), range(1))
@@ -223,11 +242,13 @@ def test_accumulated_gradients_are_compressed_once(spec):
     ("spec", "passes_per_step", "is_refused"),
     [
         ("eden:warmup=0", 1, True),
-        ("eden", 1, True),  # already in the warm-up, which the passes shorten
-        ("qsgd", 1, True),
+        pytest.param(
+            "eden", 1, True, marks=pytest.mark.slow
+        ),  # already in the warm-up, which the passes shorten
+        pytest.param("qsgd", 1, True, marks=pytest.mark.slow),
         ("eden:warmup=0", 3, False),
         ("int4", 1, False),
-        ([("nothing", "eden")], 1, False),
+        pytest.param([("nothing", "eden")], 1, False, marks=pytest.mark.slow),
     ],
 )
 def test_quantizing_a_gradient_again_is_refused(spec, passes_per_step, is_refused):
@@ -266,7 +287,15 @@ def test_gradients_that_are_not_finite_are_so_on_all_ranks_and_then_forgotten(de
 @pytest.mark.ranks(2, comm="horovod", suite="system")
 @pytest.mark.ranks(3, suite="system")
 @pytest.mark.promise("A run resumes bit for bit")
-@pytest.mark.parametrize("spec", ["onebit", "topk:ratio=0.05", "powersgd:rank=2", "dgc:ratio=0.1"])
+@pytest.mark.parametrize(
+    "spec",
+    [
+        pytest.param("onebit", marks=pytest.mark.slow),
+        "topk:ratio=0.05",
+        "powersgd:rank=2",
+        pytest.param("dgc:ratio=0.1", marks=pytest.mark.slow),
+    ],
+)
 def test_a_resumed_run_ends_with_the_same_bits(spec, device):
     through, halves = network(device), network(device)
     take_given(through, wrapped(through, spec), range(6))
@@ -281,7 +310,9 @@ def test_a_resumed_run_ends_with_the_same_bits(spec, device):
 
 
 @pytest.mark.ranks(3, suite="system")
-@pytest.mark.parametrize("spec", ["onebit", "topk:ratio=0.05"])
+@pytest.mark.parametrize(
+    "spec", [pytest.param("onebit", marks=pytest.mark.slow), "topk:ratio=0.05"]
+)
 def test_residuals_survive_a_change_of_the_number_of_ranks(spec, device):
     net = network(device)
     optimizer = wrapped(net, spec)
@@ -459,7 +490,14 @@ def total_residual(optimizer, name) -> torch.Tensor:
 
 
 @pytest.mark.parametrize("between", [False, True])
-@pytest.mark.parametrize("spec", ["onebit", "topk:ratio=0.9", "powersgd:rank=2"])
+@pytest.mark.parametrize(
+    "spec",
+    [
+        pytest.param("onebit", marks=pytest.mark.slow),
+        "topk:ratio=0.9",
+        pytest.param("powersgd:rank=2", marks=pytest.mark.slow),
+    ],
+)
 def test_adding_parameters_loses_nothing(spec, between):
     """Also where they are added between backward and step, which forgets the gradients."""
     if hvd.size() == 1:
@@ -593,7 +631,9 @@ def steps_of(optimizer) -> set[int]:
 
 @pytest.mark.ranks(2, comm="horovod", suite="system")
 @pytest.mark.ranks(3, suite="system")
-@pytest.mark.parametrize("spec", ["onebit", "powersgd:rank=2", "randomk:ratio=0.1"])
+@pytest.mark.parametrize(
+    "spec", ["onebit", "powersgd:rank=2", pytest.param("randomk:ratio=0.1", marks=pytest.mark.slow)]
+)
 def test_all_ranks_continue_after_a_join(spec, device):
     net = network(device)
     optimizer = wrapped(net, spec, lr=0.1, guard=False)

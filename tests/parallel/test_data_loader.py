@@ -342,13 +342,17 @@ def test_other_passes_change_neither_training_nor_a_resume(folder, kind, seeds):
         assert train(folder / str(seed), kind, seed) == whole, seed
 
 
-@pytest.mark.parametrize("step", [2, 4, 5])
+@pytest.mark.parametrize(
+    "step", [pytest.param(2, marks=pytest.mark.slow), 4, pytest.param(5, marks=pytest.mark.slow)]
+)
 def test_a_loop_by_steps_resumes(folder, step):
     train(folder / "resumed", Noisy, kill=step + 1, loop="steps", every_steps=step)
     assert train(folder / "resumed", Noisy, loop="steps") == train(folder / "whole", Noisy)
 
 
-@pytest.mark.parametrize("kind", [Noisy, Stream, StatefulStream])
+@pytest.mark.parametrize(
+    "kind", [Noisy, pytest.param(Stream, marks=pytest.mark.slow), StatefulStream]
+)
 def test_an_endless_iterator_resumes_from_every_step(folder, kind):
     """A step draws before it reads, a second stage takes over, and evaluations come in between."""
 
@@ -407,7 +411,7 @@ def test_rank_0_warns_if_only_the_last_ranks_stream_has_changed():
     assert "yields other samples" in warnings()
 
 
-@pytest.mark.parametrize("kind", [Noisy, Stream])
+@pytest.mark.parametrize("kind", [Noisy, pytest.param(Stream, marks=pytest.mark.slow)])
 def test_a_rollback_skips_only_the_offending_batch(folder, kind):
     model = torch.nn.Linear(4, 1)
     hvd.broadcast_parameters(model.state_dict())
@@ -432,7 +436,7 @@ def test_a_rollback_skips_only_the_offending_batch(folder, kind):
     assert log == expected
 
 
-@pytest.mark.parametrize("kind", [Noisy, Stream])
+@pytest.mark.parametrize("kind", [Noisy, pytest.param(Stream, marks=pytest.mark.slow)])
 def test_an_untracked_loader_gets_a_warning(folder, kind):
     with Checkpointer(folder, every_steps=2).track(log=[]) as checkpoint:
         checkpoint.restore()

@@ -67,6 +67,7 @@ def test_n_ranks_train_like_one_with_n_times_the_batch(name, rows):
     assert equal_on_all_ranks(together)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["sgd", "adam"])
 def test_the_same_in_float32_up_to_rounding(name, rows):
     alone = train_alone(OPTIMIZERS[name], 4, rows)
@@ -146,7 +147,10 @@ def test_backward_passes_in_a_graph(rows):
 
 @pytest.mark.skipif(BACKEND == "jax", reason="XLA has no buckets")
 @pytest.mark.usefixtures("_double")
-@pytest.mark.parametrize("groups", [1, 3, "lists"])
+@pytest.mark.parametrize(
+    "groups",
+    [pytest.param(1, marks=pytest.mark.slow), pytest.param(3, marks=pytest.mark.slow), "lists"],
+)
 def test_groups_do_not_change_the_result(groups, rows):
     alone = train_alone(OPTIMIZERS["sgd"], 2, rows)
     net = model()
@@ -213,7 +217,10 @@ def test_a_deleted_optimizer_leaves_no_buckets(rows):
 
 
 @pytest.mark.skipif(BACKEND == "jax", reason="JAX refuses this option")
-@pytest.mark.parametrize(("compression", "tolerance"), [("fp16", 2e-3), ("bf16", 2e-2)])
+@pytest.mark.parametrize(
+    ("compression", "tolerance"),
+    [pytest.param("fp16", 2e-3, marks=pytest.mark.slow), ("bf16", 2e-2)],
+)
 def test_compression_rounds_and_replicas_stay_equal(compression, tolerance, rows):
     alone = train_alone(OPTIMIZERS["sgd"], 3, rows)
     together = train_sharded(OPTIMIZERS["sgd"], 3, rows, compression=compression)
@@ -283,7 +290,11 @@ def test_repeated_rows_get_the_update_of_one_process(make):
 @needs_tensorflow
 @pytest.mark.parametrize(
     ("compression", "row_bytes"),
-    [("none", 4 + 96), ("fp16", 4 + 48), (only("*", "int8", min_bytes=0), 4 + 4 + 24)],
+    [
+        pytest.param("none", 4 + 96, marks=pytest.mark.slow),
+        pytest.param("fp16", 4 + 48, marks=pytest.mark.slow),
+        (only("*", "int8", min_bytes=0), 4 + 4 + 24),
+    ],
     ids=["none", "fp16", "int8"],
 )
 def test_rows_are_compressed_by_the_policy(compression, row_bytes):

@@ -192,7 +192,16 @@ def test_gradients_are_the_adjoints_or_horovods(mode, as_horovod, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    "name", ["sum", "max", "product", "allgather", "broadcast", "alltoall", "reducescatter"]
+    "name",
+    [
+        "sum",
+        pytest.param("max", marks=pytest.mark.slow),
+        pytest.param("product", marks=pytest.mark.slow),
+        "allgather",
+        pytest.param("broadcast", marks=pytest.mark.slow),
+        "alltoall",
+        pytest.param("reducescatter", marks=pytest.mark.slow),
+    ],
 )
 def test_second_derivatives_equal_one_process(mode, name):
     n, rank = hvd.size(), hvd.rank()
@@ -343,12 +352,12 @@ def more_than_fit_into_one(x, v):
     [
         (independent, [5]),
         (dependent, [2, 3]),
-        (dependent_through_a_variable, [2, 1]),
-        (with_other_options, [2, 1, 1, 2]),
+        pytest.param(dependent_through_a_variable, [2, 1], marks=pytest.mark.slow),
+        pytest.param(with_other_options, [2, 1, 1, 2], marks=pytest.mark.slow),
         (around_other_collectives, [2, 1, 1]),
-        (in_control_flow, [1, 2, 2, 2, 1]),
-        (with_unused_results_and_logging_on_one_rank, [3]),
-        (with_shapes_that_one_rank_knows, [3]),
+        pytest.param(in_control_flow, [1, 2, 2, 2, 1], marks=pytest.mark.slow),
+        pytest.param(with_unused_results_and_logging_on_one_rank, [3], marks=pytest.mark.slow),
+        pytest.param(with_shapes_that_one_rank_knows, [3], marks=pytest.mark.slow),
         (differentiated, [2, 2]),
         (more_than_fit_into_one, [8, 2]),
     ],
@@ -364,6 +373,7 @@ def test_a_graph_fuses_consecutive_allreduces(program, counts, sent, monkeypatch
             np.testing.assert_array_equal(result, value, strict=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("as_on_gpu", [False, True])
 def test_ranks_may_trace_named_allreduces_in_any_order(seed, as_on_gpu, sent, monkeypatch):
@@ -503,7 +513,7 @@ def test_a_call_that_only_some_ranks_trace_leaves_the_later_ones_matched():
         hvd.remove_process_set(first)
 
 
-@pytest.mark.parametrize("op", [hvd.Sum, hvd.Max])
+@pytest.mark.parametrize("op", [hvd.Sum, pytest.param(hvd.Max, marks=pytest.mark.slow)])
 def test_a_function_is_saved_with_the_gradient_of_its_collective(op, tmp_path):
     module = tf.Module()
     signature = [tf.TensorSpec([4, 2])]

@@ -255,7 +255,15 @@ def penalty(run):
 
 
 @pytest.mark.parametrize("warm_up", [critics_alone, one_loss])
-@pytest.mark.parametrize("later", [twin_critics, discarded_batch, penalty, partial(random_loop, 0)])
+@pytest.mark.parametrize(
+    "later",
+    [
+        twin_critics,
+        pytest.param(discarded_batch, marks=pytest.mark.slow),
+        penalty,
+        pytest.param(partial(random_loop, 0), marks=pytest.mark.slow),
+    ],
+)
 def test_a_loop_may_start_in_any_step(warm_up, later, device):
     def loop(start, run):
         for _ in range(start):
@@ -267,7 +275,10 @@ def test_a_loop_may_start_in_any_step(warm_up, later, device):
         assert_like_one_process(partial(loop, start), clear, device, iterations=1)
 
 
-@pytest.mark.parametrize("options", [{}, {"op": hvd.Sum}, {"backward_passes_per_step": 2}])
+@pytest.mark.parametrize(
+    "options",
+    [{}, pytest.param({"op": hvd.Sum}, marks=pytest.mark.slow), {"backward_passes_per_step": 2}],
+)
 @pytest.mark.parametrize("synchronizes", [False, True])
 def test_a_scaler_sees_the_overflow_of_a_gradient_that_backward_left_local(options, synchronizes):
     def loop(run):
@@ -380,7 +391,7 @@ def test_adasum_combines_the_updates_of_all_passes():
         (compressed("signsgd:scale=0.01"), "compression='signsgd'"),
     ],
 )
-@pytest.mark.parametrize("loop", [accumulation, heads])
+@pytest.mark.parametrize("loop", [accumulation, pytest.param(heads, marks=pytest.mark.slow)])
 def test_an_option_that_cannot_reduce_twice_is_named(loop, options, name):
     with pytest.raises(UnsupportedError, match=f"{name}.*backward_passes_per_step"):
         loop(Run(False, **options))
@@ -425,7 +436,15 @@ def test_a_further_pass_is_not_paired_with_the_next_step_of_another_rank(option)
 
 @pytest.mark.parametrize("clear", CLEARS)
 @pytest.mark.parametrize("synchronizes", [False, True])
-@pytest.mark.parametrize("spec", ["topk:ratio=0.3", "int4", "fp8", "powersgd:rank=1"])
+@pytest.mark.parametrize(
+    "spec",
+    [
+        "topk:ratio=0.3",
+        pytest.param("int4", marks=pytest.mark.slow),
+        "fp8",
+        pytest.param("powersgd:rank=1", marks=pytest.mark.slow),
+    ],
+)
 def test_discarded_gradients_leave_no_trace(spec, synchronizes, clear, device):
     results = []
     for discards in (False, True):

@@ -293,7 +293,9 @@ class KilledError(Exception):
     pass
 
 
-@pytest.mark.parametrize("name", ["shuffled", "generator", "persistent"])
+@pytest.mark.parametrize(
+    "name", ["shuffled", pytest.param("generator", marks=pytest.mark.slow), "persistent"]
+)
 def test_a_run_with_dropout_resumes_exactly_without_tracking_its_loader(name, folder):
     def train(directory, kill=None):
         model, optimizer, loader = hvd.prepare(*create(17, nn.Dropout(), **LOADERS[name]()))
@@ -427,7 +429,16 @@ def test_a_mean_without_a_gradient_does_not_hide_a_divided_validation(divided):
         validate()
 
 
-@pytest.mark.parametrize("way", ["one loss", "counts", "in turn", "even", "peek"])
+@pytest.mark.parametrize(
+    "way",
+    [
+        "one loss",
+        "counts",
+        pytest.param("in turn", marks=pytest.mark.slow),
+        pytest.param("even", marks=pytest.mark.slow),
+        "peek",
+    ],
+)
 def test_two_loaders_with_different_shares(way, divided):
     sizes = (6, 12) if way == "even" else (5, 7)
     _model, first, second = hvd.prepare(

@@ -74,6 +74,7 @@ class TestManyRanks:
 
         on_ranks(call)
 
+    @pytest.mark.slow
     def test_ranks_that_have_joined_take_part(self, on_ranks):
         def call(comm):
             group, x = Group(comm), np.ones(1)
@@ -97,6 +98,7 @@ class TestManyRanks:
         on_ranks(call)
 
 
+@pytest.mark.slow
 def test_without_gloo_large_arrays_take_the_tree_with_a_warning(monkeypatch, caplog):
     monkeypatch.setattr(torch_distributed, "MAX_GLOO_RANKS", 10)
     monkeypatch.setattr("hpc_dl.comm.torch.tree.CHUNK_BYTES", 100_001)

@@ -414,6 +414,7 @@ class Training(RuleBasedStateMachine):
             shutil.rmtree(self.root, ignore_errors=True)
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_training_equals_one_process(monkeypatch: pytest.MonkeyPatch) -> None:
     # Hypothesis would spend most of these few examples on variations of earlier ones.

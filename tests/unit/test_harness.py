@@ -66,9 +66,9 @@ def project(tmp_path):
     [
         ("", "a"),
         ("--suite=system", "b imported"),
-        ("tests/test_it.py", "a b c"),
-        ("tests/test_it.py::test_b", "b c"),
-        ("--suite=all --area=test_it", "a b c"),
+        pytest.param("tests/test_it.py", "a b c", marks=pytest.mark.slow),
+        pytest.param("tests/test_it.py::test_b", "b c", marks=pytest.mark.slow),
+        pytest.param("--suite=all --area=test_it", "a b c", marks=pytest.mark.slow),
     ],
 )
 def test_the_closest_marker_decides_and_other_files_are_not_imported(project, args, expected):
@@ -83,6 +83,7 @@ def test_the_closest_marker_decides_and_other_files_are_not_imported(project, ar
     assert project.run(*args.split()) == expected.split()
 
 
+@pytest.mark.slow
 def test_the_longest_session_of_the_last_run_starts_first(project):
     (project.root / "tests/conftest.py").write_text(
         "import pathlib, harness.durations\nharness.durations.TABLE = pathlib.Path('table')\n"
@@ -122,7 +123,11 @@ def test_tests_run_on_the_ranks_that_they_declare(project):
 
 @pytest.mark.parametrize(
     ("fault", "message"),
-    [("1 / 0", "test_a on rank 1"), ("os._exit(3)", "exit code 3"), ("hang()", "in hang")],
+    [
+        ("1 / 0", "test_a on rank 1"),
+        pytest.param("os._exit(3)", "exit code 3", marks=pytest.mark.slow),
+        pytest.param("hang()", "in hang", marks=pytest.mark.slow),
+    ],
 )
 def test_a_fault_of_one_rank_fails_its_test_and_the_others_still_run(project, fault, message):
     project.write(f"""
@@ -155,6 +160,7 @@ def test_a_fault_outside_the_tests_fails_the_run_and_its_continuation(project, l
         assert message in project.output
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "text",
     [
@@ -171,6 +177,7 @@ def test_a_missing_component_fails_only_in_ci(project, text):
         assert "install g++" in project.output
 
 
+@pytest.mark.slow
 def test_files_are_selected_by_the_components_that_they_need(project):
     project.write("pytestmark = pytest.mark.needs('torch')\ndef test_a(): note('a')")
     project.write("def test_b(): note('b')", "test_other.py")
@@ -178,6 +185,7 @@ def test_files_are_selected_by_the_components_that_they_need(project):
     assert project.run("--not-needing=keras,torch") == ["b"]
 
 
+@pytest.mark.slow
 def test_a_test_that_is_skipped_everywhere_fails_the_whole_suite(project):
     project.write("""
         pytestmark = pytest.mark.ranks(1, 2)
@@ -189,6 +197,7 @@ def test_a_test_that_is_skipped_everywhere_fails_the_whole_suite(project):
     assert "1 failed, 1 passed" in project.output
 
 
+@pytest.mark.slow
 def test_an_interrupted_run_ends_its_ranks_and_continues(project):
     project.write("""
         pytestmark = pytest.mark.ranks(2)
@@ -211,6 +220,7 @@ def test_an_interrupted_run_ends_its_ranks_and_continues(project):
     assert project.run("--resume") == ["a", "b"]
 
 
+@pytest.mark.slow
 def test_a_continued_run_repeats_failed_tests_and_edited_files(project):
     project.write("def test_a(): note('a')\ndef test_b(): note('b'); 1 / 0")
     project.write("def test_c(): note('c')", "test_other.py")
@@ -220,6 +230,7 @@ def test_a_continued_run_repeats_failed_tests_and_edited_files(project):
     assert project.run("--resume", code=1) == ["b", "edited"]
 
 
+@pytest.mark.slow
 def test_a_continued_run_finds_new_cases_and_counts_stale_passes(project):
     project.write("CASES = 'a'", "cases.py")
     project.write("""
@@ -234,6 +245,7 @@ def test_a_continued_run_finds_new_cases_and_counts_stale_passes(project):
     assert "1 of them before the project was last edited" in project.output
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "args", "message"),
     [

@@ -151,6 +151,7 @@ def test_jobs_run_from_the_wheel(installed: Path, tmp_path: Path) -> None:
     assert where.stdout.startswith(str(installed))
 
 
+@pytest.mark.slow
 def test_jobs_are_found_in_an_editable_installation(
     source: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> None:

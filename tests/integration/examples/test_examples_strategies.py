@@ -26,6 +26,7 @@ def run(*command: str) -> str:
     return done.stdout
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "strategy", [(), pytest.param(("parameter_server:mode=async",), marks=pytest.mark.slow)]
 )
@@ -37,6 +38,7 @@ def test_uneven_batches_end_with_one_model(strategy: tuple[str, ...]) -> None:
     assert len({weights for *_, weights in found}) == 1
 
 
+@pytest.mark.slow
 def test_a_strategy_of_ones_own_learns() -> None:
     output = run(str(EXAMPLES / "own_strategy.py"))
     assert float(output.split()[-1]) < 0.01

@@ -26,8 +26,19 @@ def last_accuracy(output: str) -> float:
 
 @pytest.fixture(scope="module")
 def two(tmp_path_factory: pytest.TempPathFactory) -> Mapping[str, str]:
-    """Return what scripts say on two ranks."""
+    """Return what the scripts that CI runs say on two ranks."""
     folder = tmp_path_factory.mktemp("two")
+    scripts = {
+        "rules": Script(folder, [EXAMPLES.parent / "compression" / "rules.py"]),
+        **own_scripts.scripts(OWN, folder),
+    }
+    return in_turn.run(scripts, 2, TIMEOUT)
+
+
+@pytest.fixture(scope="module")
+def others(tmp_path_factory: pytest.TempPathFactory) -> Mapping[str, str]:
+    """Return what the scripts of the slow tests say on two ranks."""
+    folder = tmp_path_factory.mktemp("others")
     imagenet = [EXAMPLES / "imagenet.py", "--checkpoint-dir", folder, "--epochs"]
     scripts = {
         "mnist": Script(folder, [EXAMPLES / "mnist.py", "--epochs", 8]),
@@ -35,10 +46,8 @@ def two(tmp_path_factory: pytest.TempPathFactory) -> Mapping[str, str]:
         "imagenet again": Script(folder, [*imagenet, 3]),
         "uneven batches": Script(folder, [EXAMPLES / "uneven_batches.py"]),
         "elastic": Script(folder, [EXAMPLES.parent / "elastic" / "digits.py"]),
-        "rules": Script(folder, [EXAMPLES.parent / "compression" / "rules.py"]),
         "two nodes": sharded(folder, 1, 20),
         "one node": sharded(folder, 2, 30),
-        **own_scripts.scripts(OWN, folder),
     }
     return in_turn.run(scripts, 2, TIMEOUT)
 
@@ -48,14 +57,16 @@ def sharded(folder: Path, node_size: int, steps: int) -> Script:
     return Script(folder, [EXAMPLES / "fsdp_nodes.py", *options])
 
 
-def test_mnist(two: Mapping[str, str]) -> None:
-    assert last_accuracy(two["mnist"]) >= 0.93
+@pytest.mark.slow
+def test_mnist(others: Mapping[str, str]) -> None:
+    assert last_accuracy(others["mnist"]) >= 0.93
 
 
-def test_imagenet_resumes_from_its_checkpoint(two: Mapping[str, str]) -> None:
-    assert "epoch 2" in two["imagenet"]
-    assert "epoch 2" not in two["imagenet again"]
-    assert last_accuracy(two["imagenet again"]) >= 0.93
+@pytest.mark.slow
+def test_imagenet_resumes_from_its_checkpoint(others: Mapping[str, str]) -> None:
+    assert "epoch 2" in others["imagenet"]
+    assert "epoch 2" not in others["imagenet again"]
+    assert last_accuracy(others["imagenet again"]) >= 0.93
 
 
 @pytest.mark.promise("gradient compression")
@@ -70,9 +81,10 @@ def last_loss(output: str) -> float:
     return float(found[-1])
 
 
-def test_a_sharded_model_resumes_on_other_nodes(two: Mapping[str, str]) -> None:
-    assert "resuming after step 20" in two["one node"], two["one node"]
-    assert last_loss(two["one node"]) < last_loss(two["two nodes"]) < 4
+@pytest.mark.slow
+def test_a_sharded_model_resumes_on_other_nodes(others: Mapping[str, str]) -> None:
+    assert "resuming after step 20" in others["one node"], others["one node"]
+    assert last_loss(others["one node"]) < last_loss(others["two nodes"]) < 4
 
 
 @pytest.mark.slow
@@ -101,12 +113,14 @@ def test_mnist_over_three_ranks_with_options(tmp_path: Path) -> None:
     assert last_accuracy(said["mnist"]) >= 0.93
 
 
-def test_uneven_batches(two: Mapping[str, str]) -> None:
-    assert two["uneven batches"].count("rank 1 was the last") == 2
+@pytest.mark.slow
+def test_uneven_batches(others: Mapping[str, str]) -> None:
+    assert others["uneven batches"].count("rank 1 was the last") == 2
 
 
-def test_an_elastic_script_where_the_ranks_stay(two: Mapping[str, str]) -> None:
-    assert last_accuracy(two["elastic"]) >= 0.9
+@pytest.mark.slow
+def test_an_elastic_script_where_the_ranks_stay(others: Mapping[str, str]) -> None:
+    assert last_accuracy(others["elastic"]) >= 0.9
 
 
 @pytest.mark.slow

@@ -107,6 +107,7 @@ def test_a_global_batch_continues_on_other_numbers_of_ranks(launch, tmp_path):
     np.testing.assert_allclose(*weights, atol=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_horovods_recipe_and_a_run_of_0_5_0(launch, tmp_path):
     archive = subprocess.check_output(["git", "archive", RELEASE, "hpc_dl"], cwd=ROOT, timeout=120)

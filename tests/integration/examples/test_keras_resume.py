@@ -39,8 +39,8 @@ def run(folder: Path, package: str, mode: str, timeout: float, *cases: str, rank
     ("package", "cases"),
     [
         ("torch", ["attributes"]),
-        ("jax", ["dropout in one epoch"]),
-        ("tf_keras", ["repeated dataset", "unknown length"]),
+        pytest.param("jax", ["dropout in one epoch"], marks=pytest.mark.slow),
+        pytest.param("tf_keras", ["repeated dataset", "unknown length"], marks=pytest.mark.slow),
     ],
     ids=["torch", "jax", "tf_keras"],
 )

@@ -84,7 +84,9 @@ def results(folder, script, saved, *world_sizes):
     "**the results of one process**", "ends with the same results, even on another"
 )
 @pytest.mark.parametrize(
-    ("script", "saved"), [(PREPARED, 2), (HOROVODS, 40)], ids=["prepared", "horovod"]
+    ("script", "saved"),
+    [(PREPARED, 2), pytest.param(HOROVODS, 40, marks=pytest.mark.slow)],
+    ids=["prepared", "horovod"],
 )
 def test_three_ranks_that_are_killed_and_continued_by_two_equal_one_process(
     script, saved, tmp_path

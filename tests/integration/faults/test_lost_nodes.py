@@ -13,6 +13,7 @@ from thread_cluster import Cluster, check
 pytestmark = pytest.mark.system
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("at", range(30, 130, 7))
 def test_all_nodes_are_killed_during_a_save_and_one_is_lost(tmp_path: Path, at: int) -> None:
     """All nodes are killed during the second save; one disk and the shared folder are lost."""

@@ -159,6 +159,7 @@ def test_plain_python_is_one_rank(run_job: RunJob) -> None:
     assert summary["seed"] == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ranks", ALONE_AND_TOGETHER)
 def test_a_run_folder_that_cannot_be_written_ends_the_job_before_training(
     ranks: int, run_job: RunJob, tmp_path: Path
@@ -200,6 +201,7 @@ def test_without_compression_all_bytes_are_dense(framework: str, trained: Traine
     assert summary["bytes_sent"] == pytest.approx(summary["bytes_dense"], rel=0.001)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ranks", ALONE_AND_TOGETHER)
 def test_an_unknown_compression_lists_the_known_ones(ranks: int, run_job: RunJob) -> None:
     run = run_job("digits", "--compression", "tpok:ratio=0.1", ranks=ranks)

@@ -54,6 +54,7 @@ print("mean", library.allreduce(torch.tensor(float(RANK))).item(), horovod.__ver
     assert outcome.out.count("mean 0.5 0.28.1") == 2
 
 
+@pytest.mark.slow
 def test_child_processes_get_the_adapter_and_horovod_is_not_a_communicator(write: Write) -> None:
     script = write("""
 import multiprocessing, subprocess
@@ -80,6 +81,7 @@ def test_the_launcher_names_the_option_when_horovod_is_missing(launch: Launch) -
     assert "pass --as-horovod" in outcome.err.splitlines()[-1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "value", "message"),
     [

@@ -66,6 +66,7 @@ def launch(tmp_path, environment, ranks, body, before_import=""):
     return done.stdout, [sorted(report.contexts) for report in reports]
 
 
+@pytest.mark.slow
 def test_no_context_until_the_script_uses_the_gpu_and_then_only_on_its_own(
     tmp_path, on_accelerator
 ):

@@ -98,6 +98,7 @@ def test_ranks_share_memory_on_hosts_that_only_mpirun_knows(two: Hosts, launch: 
     assert (done.code, done.out.count("True"), done.err) == (0, 4, "")
 
 
+@pytest.mark.slow
 def test_output_of_other_hosts_is_shown_at_once(two: Hosts, write: Callable[[str], Path]) -> None:
     """The ranks go on only when their first lines were seen."""
     script = write(f"print('there', flush=True)\n{WAIT_FOR_GO}\nprint('gone', flush=True)")
@@ -134,6 +135,7 @@ def test_a_rank_saves_after_a_crash_on_another_host(
     assert "rank 2 was killed by signal 9" in done.err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("taken", [1, pytest.param(100, marks=pytest.mark.slow)])
 def test_mpirun_is_started_again_if_files_of_its_process_id_are_left(
     two: Hosts, write: Callable[[str], Path], tmp_path: Path, taken: int
@@ -153,6 +155,7 @@ def test_a_failed_job_is_restarted(launch: Launch, tmp_path: Path) -> None:
     assert done.err.count("restarting") == 1
 
 
+@pytest.mark.slow
 def test_the_number_of_restarts_is_limited(launch: Launch) -> None:
     done = launch("sys.exit(3)", ranks=1, options=("--max-restarts", 1))
     assert done.code == 3
@@ -170,6 +173,7 @@ def test_an_invalid_host(hosts: str) -> None:
         count_ranks([hosts])
 
 
+@pytest.mark.slow
 def test_the_hosts_of_a_pbs_job_get_ranks_and_the_environment(
     two: Hosts, write: Callable[[str], Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -184,6 +188,7 @@ def test_the_hosts_of_a_pbs_job_get_ranks_and_the_environment(
     assert sorted(done.stdout.splitlines()) == ["[0] h1yes", "[1] h2yes", "[2] h2yes"]
 
 
+@pytest.mark.slow
 def test_a_program_runs_on_each_rank_and_gets_signals(tmp_path: Path) -> None:
     shell = 'trap "exit 4" USR2; echo "$RANK of $WORLD_SIZE"; sleep 1000 & wait'
     line = command("--nproc_per_node", 2, "--timeout", TIMEOUT, "--no_python", "sh", "-c", shell)

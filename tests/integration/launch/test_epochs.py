@@ -105,8 +105,8 @@ def weights_of(done):
     [
         (0, "short", 2),
         (0, "long", 1),
-        (0, "late", 1),
-        (2, "blocked", 1),
+        pytest.param(0, "late", 1, marks=pytest.mark.slow),
+        pytest.param(2, "blocked", 1, marks=pytest.mark.slow),
         pytest.param(2, "long", 1, marks=pytest.mark.slow),
         pytest.param(2, "short", 2, marks=pytest.mark.slow),
         pytest.param(2, "one rank", 1, marks=pytest.mark.slow),
@@ -121,6 +121,7 @@ def test_a_stop_abandons_only_an_epoch_that_does_not_end(tmp_path, ranks, way, s
     assert done.returncode == 0, done.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ranks", [0, pytest.param(2, marks=pytest.mark.slow)])
 def test_a_start_that_finishes_no_epoch_in_its_time_fails(tmp_path, ranks):
     done = run(tmp_path, WITHOUT_FRAMEWORK, ranks, "no time")

@@ -100,6 +100,7 @@ def test_the_ranks_share_a_monitor_that_leaves_nothing_behind(launch: Launch) ->
     assert os.listdir() == ["my jobs"]
 
 
+@pytest.mark.slow
 def test_stacks_on_demand(start: Start) -> None:
     job = start(f"print(0)\nif RANK:\n    {WAIT_FOR_GO}\n{WAIT_FOR_GO}", options=("--run-dir", "r"))
     pids_of(job)
@@ -111,6 +112,7 @@ def test_stacks_on_demand(start: Start) -> None:
     assert job.wait(TIMEOUT) == 0
 
 
+@pytest.mark.slow
 def test_steps_and_batches_are_counted_and_torch_waits_longer(launch: Launch) -> None:
     check = """
 from hpc_dl.health import probe
@@ -121,6 +123,7 @@ assert dist.distributed_c10d.default_pg_timeout.total_seconds() > 3600"""
     assert done.code == 0, done.err
 
 
+@pytest.mark.slow
 def test_the_monitor_can_be_turned_off(launch: Launch) -> None:
     text = "from hpc_dl.health import probe\nassert not probe.is_active"
     assert launch(text, ranks=1, options=("--env", "HPC_DL_MONITOR=0")).code == 0
@@ -148,7 +151,7 @@ def check_diagnosis(done: Outcome, remark: str, call: str) -> None:
     "names the rank and the line at which a job hangs",
     "A hang in an unchanged DDP script is traced to its rank and line",
 )
-@pytest.mark.parametrize("kind", ["poll", "loader"])
+@pytest.mark.parametrize("kind", ["poll", pytest.param("loader", marks=pytest.mark.slow)])
 def test_a_hang_in_an_unchanged_ddp_script_is_diagnosed(launch: Launch, kind: str) -> None:
     fault, remark = FAULTS[kind]
     text = DDP.format(fault=fault, in_loader=kind == "loader")
@@ -158,6 +161,7 @@ def test_a_hang_in_an_unchanged_ddp_script_is_diagnosed(launch: Launch, kind: st
     check_diagnosis(launch(text, options=ENDS_LATER), remark, "all_")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["file", "gil", "stopped"])
 def test_a_hang_is_diagnosed_and_ended(launch: Launch, kind: str) -> None:
     fault, remark = FAULTS[kind]
@@ -177,6 +181,7 @@ DROP_CAPABILITY = "import ctypes; ctypes.CDLL(None).prctl(24, 19, 0, 0, 0)"
 HIDE = "import ctypes; ctypes.CDLL(None).prctl(4, 0, 0, 0, 0)"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["poll", "gil", pytest.param("loader", marks=pytest.mark.slow)])
 def test_without_ptrace_the_stacks_are_taken_in_process(launch: Launch, kind: str) -> None:
     script, options = (DDP, ENDS_LATER) if kind == "loader" else (PLAIN, ENDS)
@@ -187,6 +192,7 @@ def test_without_ptrace_the_stacks_are_taken_in_process(launch: Launch, kind: st
     assert re.search(line, done.err), done.err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "number", [signal.SIGKILL, pytest.param(signal.SIGSTOP, marks=pytest.mark.slow)]
 )
@@ -213,6 +219,7 @@ def locked_for(seconds):
 """
 
 
+@pytest.mark.slow
 def test_work_that_outlasts_the_timeout_is_not_a_hang(launch: Launch) -> None:
     work = "for _ in range(16): sum(range(2_000_000)); time.sleep(0.5)"
     done = launch(PLAIN.format(fault=work), options=ENDS)
@@ -239,6 +246,7 @@ def test_a_loader_worker_that_computes_in_place_is_not_a_hang(launch: Launch) ->
     assert (done.code, done.err) == (0, "")
 
 
+@pytest.mark.slow
 def test_a_hang_is_recorded_in_the_run_directory_that_the_script_has_chosen(launch: Launch) -> None:
     append_hang(Path("own"), Hang("of an earlier launch", state="ended"))
     text = """
@@ -261,6 +269,7 @@ STEP_LIMIT = ("--step-timeout", MIN_TIMEOUT, "--max-restarts", 0)
 BUSY_LINE = r"rank 1 on \S+ has been busy for \d+ s, now at a script.py:7; 1 rank waits in all"
 
 
+@pytest.mark.slow
 def test_the_step_timeout_restarts_a_busy_job_even_if_no_file_can_be_written(
     launch: Launch,
 ) -> None:

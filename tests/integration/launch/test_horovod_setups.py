@@ -89,6 +89,7 @@ for step in range(2 + hvd.rank()):
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("setup", "reduces", "joins"),
     [

@@ -106,6 +106,7 @@ def python(folder: Path, script: str, before: str = "") -> str:
     return done.stdout
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "script",
     [
@@ -276,6 +277,7 @@ def test_the_warning_comes_while_the_job_runs(start: Start) -> None:
     assert job.wait(TIMEOUT) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
     ["later", *(pytest.param(name, marks=pytest.mark.slow) for name in list(CONNECTED)[1:])],
@@ -288,6 +290,7 @@ def test_connected_ranks_get_no_warning(launch: Launch, name: str) -> None:
     assert WARNING not in done.err
 
 
+@pytest.mark.slow
 def test_a_ddp_model_frees_its_process_group_last(launch: Launch) -> None:
     """A reducer that outlives the group joins Gloo's threads with the GIL held, and may hang."""
     script = """

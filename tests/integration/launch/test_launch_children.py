@@ -23,6 +23,7 @@ def test_nothing_is_left_when_the_launcher_is_killed(start: Start) -> None:
     assert gone(pids)
 
 
+@pytest.mark.slow
 def test_a_background_copy_outlives_a_job_that_succeeds(launch: Launch, tmp_path: Path) -> None:
     """As under torchrun. It prints first, which a pipe without a reader would punish."""
     go, copy = tmp_path / "go", tmp_path / "copy"
@@ -55,6 +56,7 @@ def test_children_of_ranks_do_not_outlive_a_failed_job(launch: Launch) -> None:
     assert gone(children)
 
 
+@pytest.mark.slow
 def test_launches_can_be_nested(launch: Launch, tmp_path: Path) -> None:
     inner = tmp_path / "inner.py"
     inner.write_text(
@@ -118,6 +120,7 @@ def streams(context: str, is_ours: bool, is_at_top: bool) -> str:
     return f"CONTEXT, IS_OURS, IS_AT_TOP = {context, is_ours, is_at_top}\n{STREAMS}"
 
 
+@pytest.mark.slow
 @pytest.mark.needs("torch")
 @pytest.mark.parametrize(
     "case",
@@ -160,6 +163,7 @@ def test_the_workers_of_a_child_program_are_alone(
     assert done.out == "[0] (0, 1, 0, 1)(0, 1, 0, 1)\n"
 
 
+@pytest.mark.slow
 @pytest.mark.needs("torch")
 def test_a_child_program_compiles_its_rank_and_size(launch: Launch, tmp_path: Path) -> None:
     program = (
@@ -173,6 +177,7 @@ def test_a_child_program_compiles_its_rank_and_size(launch: Launch, tmp_path: Pa
     assert run_as_child_of_rank_0(launch, tmp_path, program).out == "[0] 3\n"
 
 
+@pytest.mark.slow
 def test_the_exit_of_a_forked_child_is_not_the_ranks(launch: Launch) -> None:
     done = launch(
         "if RANK == 1:\n"
@@ -186,6 +191,7 @@ def test_the_exit_of_a_forked_child_is_not_the_ranks(launch: Launch) -> None:
     assert "[1] ValueError: boom" in done.err
 
 
+@pytest.mark.slow
 def test_a_forked_child_that_raises_does_not_end_the_job(launch: Launch) -> None:
     done = launch(
         "from mpi4py import MPI\n"
@@ -200,6 +206,7 @@ def test_a_forked_child_that_raises_does_not_end_the_job(launch: Launch) -> None
     assert done.err.count("ValueError: of the child") == 2
 
 
+@pytest.mark.slow
 def test_a_forked_child_may_run_to_the_end_of_the_script(launch: Launch) -> None:
     done = launch(
         "child = os.fork()\n"
@@ -209,6 +216,7 @@ def test_a_forked_child_may_run_to_the_end_of_the_script(launch: Launch) -> None
     assert done.code == 3, done.err
 
 
+@pytest.mark.slow
 def test_a_rank_is_lost_even_if_its_child_still_runs(launch: Launch) -> None:
     done = launch(
         f"if RANK == 1:\n    if os.fork() == 0: time.sleep(1000)\n    os._exit(5)\n{WAIT_FOR_EVER}"

@@ -113,13 +113,21 @@ def test_the_exit_code_is_that_of_the_failed_rank(launch: Launch, status: int, l
     assert "Traceback" not in done.err
 
 
+@pytest.mark.slow
 def test_sys_exit_with_a_message_shows_it_once(launch: Launch) -> None:
     done = launch(f"if RANK == 1: sys.exit('no data in /scratch')\n{WAIT_FOR_EVER}")
     assert done.code == 1
     assert done.err.count("no data in /scratch") == 1
 
 
-@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSEGV, signal.SIGTERM])
+@pytest.mark.parametrize(
+    "number",
+    [
+        signal.SIGKILL,
+        pytest.param(signal.SIGSEGV, marks=pytest.mark.slow),
+        pytest.param(signal.SIGTERM, marks=pytest.mark.slow),
+    ],
+)
 def test_a_rank_killed_by_a_signal_gives_128_plus_its_number(launch: Launch, number: int) -> None:
     script = f"if RANK == 1: os.kill(os.getpid(), {int(number)})\n{WAIT_FOR_EVER}"
     done = launch(script, change=WAIT_FOR_MPIRUN)
@@ -127,6 +135,7 @@ def test_a_rank_killed_by_a_signal_gives_128_plus_its_number(launch: Launch, num
     assert f"rank 1 was killed by signal {int(number)}" in done.err
 
 
+@pytest.mark.slow
 def test_a_crash_in_c_shows_where_python_was(launch: Launch) -> None:
     done = launch(
         f"import ctypes\ndef crash(): ctypes.string_at(8)\nif RANK == 0: crash()\n{WAIT_FOR_EVER}",
@@ -137,6 +146,7 @@ def test_a_crash_in_c_shows_where_python_was(launch: Launch) -> None:
     assert "in crash" in done.err
 
 
+@pytest.mark.slow
 def test_a_rank_that_exits_without_finalizing_mpi_has_failed(launch: Launch) -> None:
     done = launch(
         "from mpi4py import MPI\nif RANK == 1: os._exit(0)\nMPI.COMM_WORLD.barrier()",
@@ -145,6 +155,7 @@ def test_a_rank_that_exits_without_finalizing_mpi_has_failed(launch: Launch) -> 
     assert "without an exception (os._exit" in done.err
 
 
+@pytest.mark.slow
 def test_a_shutdown_that_never_ends_is_cut_short(launch: Launch) -> None:
     done = launch(
         "import threading; threading.Thread(target=time.sleep, args=[1000]).start(); sys.exit(3)",
@@ -155,6 +166,7 @@ def test_a_shutdown_that_never_ends_is_cut_short(launch: Launch) -> None:
     assert "raise HPC_DL_SHUTDOWN_TIMEOUT" in done.err
 
 
+@pytest.mark.slow
 def test_piped_input_ends(write: Callable[[str], Path]) -> None:
     done = subprocess.run(
         command("-n", 1, write("print(repr(sys.stdin.read()))")),
@@ -194,6 +206,7 @@ def test_a_time_limit_shows_where_each_rank_stood(before: str, launch: Launch) -
     assert "still running after 100000 s" in done.err
 
 
+@pytest.mark.slow
 def test_ranks_that_connect_at_the_time_limit_show_where_they_stood(launch: Launch) -> None:
     """On a busy machine their connections may not be accepted yet."""
     slow = """
@@ -211,6 +224,7 @@ RankConnections.poll = slow
     assert done.err.count("in stuck") == 2, done.err
 
 
+@pytest.mark.slow
 def test_an_error_that_ends_mpi_is_shown(launch: Launch) -> None:
     done = launch(
         "from mpi4py import MPI\n"
@@ -225,6 +239,7 @@ def test_an_error_that_ends_mpi_is_shown(launch: Launch) -> None:
     assert "prterun" not in done.err
 
 
+@pytest.mark.slow
 def test_a_save_that_fails_at_the_time_limit_is_shown(launch: Launch) -> None:
     done = launch(
         "import signal\n"
@@ -253,6 +268,7 @@ def test_sigkill_while_the_others_wait_in_a_collective(launch: Launch) -> None:
     assert "rank 1 was killed by signal 9" in done.err
 
 
+@pytest.mark.slow
 def test_a_wrong_mpi_world_is_an_error_also_after_sys_exit(launch: Launch) -> None:
     """Without mpirun's variables each rank is alone, as under the mpirun of another MPI."""
     done = launch(
@@ -266,6 +282,7 @@ def test_a_wrong_mpi_world_is_an_error_also_after_sys_exit(launch: Launch) -> No
     assert "2 ranks were started, but this one sees a world of 1" in done.err
 
 
+@pytest.mark.slow
 def test_a_rank_on_another_machine_cannot_reach_the_launcher(
     write: Callable[[str], Path], tmp_path: Path
 ) -> None:
@@ -284,6 +301,7 @@ def test_a_rank_on_another_machine_cannot_reach_the_launcher(
     assert "never" not in done.stdout
 
 
+@pytest.mark.slow
 def test_a_job_stays_on_this_machine_in_an_allocation_of_two(
     write: Callable[[str], Path], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -312,6 +330,7 @@ def test_a_job_stays_on_this_machine_in_an_allocation_of_two(
     assert sorted(done.stdout.splitlines()) == [f"[0] {here}", f"[1] {here}"]
 
 
+@pytest.mark.slow
 def test_an_error_of_all_ranks_is_shown_once(launch: Launch) -> None:
     done = launch(
         "import click\n"
@@ -326,6 +345,7 @@ def test_an_error_of_all_ranks_is_shown_once(launch: Launch) -> None:
     assert "os._exit" not in done.err
 
 
+@pytest.mark.slow
 def test_options_of_the_user_replace_those_of_the_launcher(launch: Launch) -> None:
     bind = ("--mpirun-arg=--bind-to", "--mpirun-arg=core")
     # A machine of one core cannot bind two ranks to cores of their own.
@@ -335,6 +355,7 @@ def test_options_of_the_user_replace_those_of_the_launcher(launch: Launch) -> No
     assert done.out == "hello\n"
 
 
+@pytest.mark.slow
 def test_an_mpirun_that_does_not_notice_the_end_of_its_ranks(
     tmp_path: Path, launch: Launch
 ) -> None:
@@ -357,6 +378,7 @@ def test_an_mpirun_that_does_not_notice_the_end_of_its_ranks(
     assert (done.code, done.out.count("trained")) == (0, 2), done.err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("taken", "code"), [(1, 0), (100, 213)])
 def test_a_killed_mpirun_has_left_files_for_the_same_process_id(
     tmp_path: Path, launch: Launch, taken: int, code: int
@@ -450,6 +472,7 @@ main(["report", {str(run)!r}])
     assert "login2" in status["said"]
 
 
+@pytest.mark.slow
 def test_an_elastic_job_does_not_report_the_ranks_that_a_failure_ends(launch: Launch) -> None:
     script = """
 from hpc_dl import world

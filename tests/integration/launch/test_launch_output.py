@@ -47,6 +47,7 @@ def test_streams_are_kept_apart(launch: Launch) -> None:
     assert sorted(done.err.splitlines()) == ["[0] to err", "[1] to err"]
 
 
+@pytest.mark.slow
 def test_streams_that_end_in_one_file_keep_their_order(write: Callable[[str], Path]) -> None:
     script = write(
         "for i in range(200): print(2 * i); print(2 * i + 1, file=sys.stderr, flush=True)"
@@ -65,16 +66,19 @@ def test_streams_that_end_in_one_file_keep_their_order(write: Callable[[str], Pa
         assert mine == [f"[{rank}] {i}" for i in range(400)]
 
 
+@pytest.mark.slow
 def test_output_of_child_processes_and_of_c_code_has_the_prefix_too(launch: Launch) -> None:
     done = launch("import subprocess; os.write(1, b'raw\\n'); subprocess.run(['echo', 'child'])")
     assert sorted(done.out.splitlines()) == ["[0] child", "[0] raw", "[1] child", "[1] raw"]
 
 
+@pytest.mark.slow
 def test_the_prefix_is_optional_and_the_last_line_needs_no_end(launch: Launch) -> None:
     done = launch("print('hello', end='')", options=("--no-prefix",))
     assert done.out == "hello\nhello\n"
 
 
+@pytest.mark.slow
 def test_a_progress_bar_leaves_one_line_in_a_log(launch: Launch) -> None:
     done = launch("for i in range(50): print(f'\\r{i}%', end='', flush=True)\nprint()")
     assert sorted(done.out.splitlines()) == ["[0] 49%", "[1] 49%"]
@@ -109,6 +113,7 @@ def test_variables_reach_every_rank(launch: Launch) -> None:
     assert sorted(done.out.splitlines()) == ["[0] blue = green", "[1] blue = green"]
 
 
+@pytest.mark.slow
 def test_open_mpi_prints_no_warning_if_the_script_starts_it(launch: Launch) -> None:
     """Without UCX's transports it would warn at each window, which is harmless."""
     done = launch("from mpi4py import MPI; MPI.Win.Allocate_shared(8, 1).Free(); print('fine')")
@@ -131,6 +136,7 @@ def on_a_terminal(*arguments: object, typed: bytes = b"") -> tuple[int, bytes]:
     return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]), seen
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rank", [0, pytest.param(1, marks=pytest.mark.slow)])
 def test_a_rank_can_enter_the_debugger(write: Callable[[str], Path], rank: int) -> None:
     script = write(f"if RANK == {rank}:\n    breakpoint()\nprint('done')")
@@ -139,6 +145,7 @@ def test_a_rank_can_enter_the_debugger(write: Callable[[str], Path], rank: int) 
     assert b"4100%d\r\n" % rank in seen.replace(b"41000 +", b"")
 
 
+@pytest.mark.slow
 def test_rank_0_has_the_terminal(write: Callable[[str], Path]) -> None:
     script = write(
         "print('tty', RANK, sys.stdout.isatty())\n"
@@ -154,6 +161,7 @@ def test_rank_0_has_the_terminal(write: Callable[[str], Path]) -> None:
     assert re.search(rb"bar 2\s*\r\n", seen)
 
 
+@pytest.mark.slow
 def test_a_child_of_rank_0_may_print_after_the_terminal_has_closed(
     write: Callable[[str], Path], tmp_path: Path
 ) -> None:
@@ -168,6 +176,7 @@ def test_a_child_of_rank_0_may_print_after_the_terminal_has_closed(
     assert wait_until(copy.exists, TIMEOUT)
 
 
+@pytest.mark.slow
 def test_colour_goes_to_terminals_only(write: Callable[[str], Path], tmp_path: Path) -> None:
     script, log = write("print('out'); print('err', file=sys.stderr)"), tmp_path / "log"
     redirected = (
@@ -180,6 +189,7 @@ def test_colour_goes_to_terminals_only(write: Callable[[str], Path], tmp_path: P
     assert sorted(log.read_text().splitlines()) == ["[0] err", "[1] err"]
 
 
+@pytest.mark.slow
 def test_no_color_turns_colours_off(
     write: Callable[[str], Path], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -189,6 +199,7 @@ def test_no_color_turns_colours_off(
     assert b"[1] out\r\n" in seen
 
 
+@pytest.mark.slow
 def test_ranks_share_memory_in_a_folder_of_their_job(launch: Launch) -> None:
     """In one for all jobs, Open MPI gives two of them the same files now and then."""
     done = launch(

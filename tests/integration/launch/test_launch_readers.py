@@ -43,6 +43,7 @@ def test_a_slow_reader_gets_every_line(start: Start) -> None:
         assert mine == list(range(count))
 
 
+@pytest.mark.slow
 def test_a_time_limit_does_not_wait_for_the_reader(start: Start) -> None:
     job = start(
         # While they have time to print their stacks, ranks fill the buffers between the launcher
@@ -59,6 +60,7 @@ def test_a_time_limit_does_not_wait_for_the_reader(start: Start) -> None:
     assert gone(int(line.split()[-1]) for line in out.splitlines()[:1])
 
 
+@pytest.mark.slow
 def test_a_signal_does_not_wait_for_the_reader(start: Start, tmp_path: Path) -> None:
     job = start(f"print(os.getpid(), flush=True)\n{WAIT_FOR_GO}\nwhile True: print('x' * 1000)")
     pids = pids_of(job)
@@ -70,6 +72,7 @@ def test_a_signal_does_not_wait_for_the_reader(start: Start, tmp_path: Path) -> 
     assert job.returncode == 128 + signal.SIGTERM
 
 
+@pytest.mark.slow
 def test_a_failing_rank_ends_the_job_without_a_reader(start: Start, tmp_path: Path) -> None:
     job = start(
         f"print(os.getpid(), flush=True)\n{WAIT_FOR_GO}\n"
@@ -87,6 +90,7 @@ def test_a_failing_rank_ends_the_job_without_a_reader(start: Start, tmp_path: Pa
     assert "[1] ValueError: boom" in err
 
 
+@pytest.mark.slow
 def test_dev_stdout_can_be_opened(write: Callable[[str], Path]) -> None:
     script = write(
         "import subprocess\n"

@@ -82,6 +82,7 @@ def test_a_checkpointer_does_not_prolong_a_failed_job(
     assert done.code == 128 + signal.SIGKILL, done.err
 
 
+@pytest.mark.slow
 def test_a_failure_on_sigterm_is_shown(start: Start) -> None:
     job = start(
         "import signal\n"
@@ -117,6 +118,7 @@ def test_a_second_signal_kills(start: Start) -> None:
     assert gone(pids)
 
 
+@pytest.mark.slow
 def test_a_signal_before_all_ranks_have_connected(
     start: Start, tmp_path: Path, temporary: Path
 ) -> None:
@@ -142,6 +144,7 @@ def test_a_signal_before_all_ranks_have_connected(
     assert list(temporary.iterdir()) == []
 
 
+@pytest.mark.slow
 def test_an_ignored_signal_stays_ignored(start: Start) -> None:
     job = start(f"print(os.getpid(), flush=True); {WAIT_FOR_EVER}", before=("nohup",))
     pids = pids_of(job)
@@ -150,6 +153,7 @@ def test_an_ignored_signal_stays_ignored(start: Start) -> None:
     assert all(map(alive, pids))
 
 
+@pytest.mark.slow
 def test_sigquit_shows_where_each_rank_stands(start: Start) -> None:
     job = start(f"def stuck(): print(os.getpid(), flush=True); {WAIT_FOR_EVER}\nstuck()")
     pids = pids_of(job)
@@ -162,6 +166,7 @@ def test_sigquit_shows_where_each_rank_stands(start: Start) -> None:
     assert all(map(alive, pids))
 
 
+@pytest.mark.slow
 def test_a_signal_after_the_time_limit_gives_no_more_time(start: Start) -> None:
     # The clock stands still from the time limit to the signal, which would else come too late.
     stands = """
@@ -186,6 +191,7 @@ job.time.monotonic = standing
     assert job.returncode == 124
 
 
+@pytest.mark.slow
 def test_a_rank_receives_signals_after_the_end_of_its_script(start: Start) -> None:
     job = start(
         "import signal, threading\n"
@@ -204,6 +210,7 @@ def test_a_rank_receives_signals_after_the_end_of_its_script(start: Start) -> No
     assert out.count("received") == 2
 
 
+@pytest.mark.slow
 def test_a_rank_that_hangs_after_its_script_shows_where(launch: Launch) -> None:
     done = launch(
         f"import threading\ndef stuck(): ready(); {WAIT_FOR_EVER}\n"

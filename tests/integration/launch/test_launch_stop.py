@@ -39,7 +39,14 @@ def train(signalled=None):
 
 
 @pytest.mark.parametrize(
-    "number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2]
+    "number",
+    [
+        pytest.param(signal.SIGINT, marks=pytest.mark.slow),
+        signal.SIGTERM,
+        pytest.param(signal.SIGHUP, marks=pytest.mark.slow),
+        signal.SIGUSR1,
+        pytest.param(signal.SIGUSR2, marks=pytest.mark.slow),
+    ],
 )
 @pytest.mark.core
 def test_a_signal_to_the_launcher_saves_everywhere(start: Start, number: signal.Signals) -> None:
@@ -63,7 +70,11 @@ def test_a_deadline_saves_in_time(launch: Launch) -> None:
     assert "saved at step 1 as the job's time is nearly over" in done.err
 
 
-@pytest.mark.parametrize("how", [(), ("-m", "hpc_dl.launch.worker")], ids=["python", "worker"])
+@pytest.mark.parametrize(
+    "how",
+    [(), pytest.param(("-m", "hpc_dl.launch.worker"), marks=pytest.mark.slow)],
+    ids=["python", "worker"],
+)
 def test_without_the_launcher_mpirun_returns_75(write: Callable[[str], Path], how: tuple[str, ...]):
     script = write(f"{TRAIN}\ntrain(signalled=(1, 3))")
     mpirun = find_mpirun()
@@ -107,6 +118,7 @@ def test_a_save_that_fails_on_one_rank_ends_all(start: Start) -> None:
     assert "rank 1 failed during shutdown: OSError: disk full" in err
 
 
+@pytest.mark.slow
 def test_ranks_that_never_finish_saving_are_ended(start: Start) -> None:
     job = start(
         "import signal\n"

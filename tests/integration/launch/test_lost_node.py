@@ -74,7 +74,12 @@ def run(four: Hosts, folder: Path, redundancy: str, steps: int) -> list[list[flo
 
 
 @pytest.mark.parametrize(
-    ("redundancy", "lost"), [("partner", ["h2"]), ("xor:set=4", ["h3"]), ("rs:k=2", ["h1", "h4"])]
+    ("redundancy", "lost"),
+    [
+        pytest.param("partner", ["h2"], marks=pytest.mark.slow),
+        ("xor:set=4", ["h3"]),
+        pytest.param("rs:k=2", ["h1", "h4"], marks=pytest.mark.slow),
+    ],
 )
 def test_a_lost_disk_is_rebuilt_from_the_other_hosts(
     four: Hosts, tmp_path: Path, redundancy: str, lost: list[str]

@@ -49,7 +49,7 @@ for step in range(3 if rank() else 4):
 
 @pytest.mark.parametrize(
     ("comm", "early"),
-    [("mpi", True), ("mpi:node_size=1", False)],
+    [("mpi", True), pytest.param("mpi:node_size=1", False, marks=pytest.mark.slow)],
     ids=["one node", "several, in a process set"],
 )
 @pytest.mark.promise("So does a rank that exits while others wait for it")
@@ -73,6 +73,7 @@ MPI.Finalize()
 """
 
 
+@pytest.mark.slow
 def test_a_script_may_end_mpi_by_itself(launch):
     outcome = launch(ENDS_MPI)
     assert outcome.code == 0, outcome.err

@@ -33,6 +33,7 @@ if RANK == 0:
 """
 
 
+@pytest.mark.slow
 def test_mpi_stays_unseen_and_metrics_cover_all_ranks_or_end_the_job(launch: Launch) -> None:
     done = launch(SCRIPT)
     assert done.out.count("passed") == 2, done.err

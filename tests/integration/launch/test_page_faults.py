@@ -33,6 +33,7 @@ assert statistics.median(faults[2:]) < 500, faults
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shard", [None, pytest.param("optimizer", marks=pytest.mark.slow)])
 def test_a_step_of_resnet_50_takes_few_page_faults(launch: Launch, shard: str | None) -> None:
     done = launch(STEPS.format(shard=shard))

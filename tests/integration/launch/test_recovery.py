@@ -70,7 +70,10 @@ def actions() -> list[tuple[str, str]]:
 
 @pytest.mark.parametrize(
     "fault",
-    [f"raise RuntimeError({ECC!r})", f"print({WATCHDOG!r}, file=sys.stderr); os.abort()"],
+    [
+        f"raise RuntimeError({ECC!r})",
+        pytest.param(f"print({WATCHDOG!r}, file=sys.stderr); os.abort()", marks=pytest.mark.slow),
+    ],
     ids=["exception", "watchdog"],
 )
 def test_a_device_error_triggers_a_check_and_a_restart(
@@ -90,8 +93,18 @@ def test_a_device_error_triggers_a_check_and_a_restart(
     ("saves", "words", "restarts"),
     [
         (True, "Segmentation fault from GPU at 0xff00, ctx_id: 1 (CCS), aborting.", True),
-        (False, "Segmentation fault from GPU at 0xff00, ctx_id: 1 (CCS), aborting.", False),
-        (True, "block: [0,0,0], thread: [32,0,0] Assertion `index < size` failed.", False),
+        pytest.param(
+            False,
+            "Segmentation fault from GPU at 0xff00, ctx_id: 1 (CCS), aborting.",
+            False,
+            marks=pytest.mark.slow,
+        ),
+        pytest.param(
+            True,
+            "block: [0,0,0], thread: [32,0,0] Assertion `index < size` failed.",
+            False,
+            marks=pytest.mark.slow,
+        ),
     ],
 )
 def test_an_abort_after_a_save_restarts_the_job(
@@ -108,9 +121,18 @@ def test_an_abort_after_a_save_restarts_the_job(
     ("error", "options", "is_broken", "expected", "said"),
     [
         (ECC, (), False, ["restart", "end"], "giving up after 2 starts in a row without a check"),
-        (ECC, (), True, ["end"], "has the recovery action 'Reset'"),
+        pytest.param(
+            ECC, (), True, ["end"], "has the recovery action 'Reset'", marks=pytest.mark.slow
+        ),
         pytest.param(ECC, ("--max-restarts", 0), False, ["end"], ECC, marks=pytest.mark.slow),
-        ("CUDA error: device-side assert triggered", (), False, ["end"], "device-side assert"),
+        pytest.param(
+            "CUDA error: device-side assert triggered",
+            (),
+            False,
+            ["end"],
+            "device-side assert",
+            marks=pytest.mark.slow,
+        ),
     ],
 )
 def test_restarts_are_bounded(
@@ -130,7 +152,12 @@ def test_restarts_are_bounded(
 
 
 @pytest.mark.parametrize(
-    ("error", "code", "restarts"), [(ECC, 1, True), (ECC, 0, False), ("no such layer", 2, False)]
+    ("error", "code", "restarts"),
+    [
+        (ECC, 1, True),
+        pytest.param(ECC, 0, False, marks=pytest.mark.slow),
+        pytest.param("no such layer", 2, False, marks=pytest.mark.slow),
+    ],
 )
 def test_a_device_error_counts_if_the_script_turns_it_into_an_exit_code(
     launch: Launch, error: str, code: int, restarts: bool
@@ -191,6 +218,7 @@ def on_hosts(hosts: Hosts, monkeypatch: pytest.MonkeyPatch) -> list[str]:
     return ["-n", "2", "--hosts", "h1,h2,h3", *given]
 
 
+@pytest.mark.slow
 def test_a_device_error_counts_although_mpi_aborts_a_peer(
     three: Hosts, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -42,6 +42,7 @@ def rehearse(tmp_path):
     return run
 
 
+@pytest.mark.slow
 def test_an_unseeded_script_resumes_exactly(rehearse):
     assert "each of 9 steps" in rehearse(scripts.TORCH, 0, "--steps=20", "compression=fp8")
 
@@ -97,6 +98,7 @@ assert len(seen) == len(np.unique(seen)) == len(images) - 1
     assert "Warning:" not in output
 
 
+@pytest.mark.slow
 def test_a_script_that_fails_or_hangs_is_undecided(rehearse):
     output = rehearse("1 / 0", 2)
     assert "ZeroDivisionError" in output

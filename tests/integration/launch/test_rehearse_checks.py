@@ -117,6 +117,7 @@ def line_of(script, text):
     return f"train.py:{script[: script.index(text)].count(chr(10)) + 1}"
 
 
+@pytest.mark.slow
 def test_a_correct_script_passes_every_check(rehearse):
     assert rehearse(SCRIPT, 0, "--strict") == ("the resume is exact", ["passed"] * 6, [])
 
@@ -193,6 +194,7 @@ def slow(*case, name):
     return pytest.param(*case, id=name, marks=pytest.mark.slow)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("edits", "result", "remedy"),
     [
@@ -224,6 +226,7 @@ def test_strict_fails_on_a_finding(rehearse):
     assert rehearse(script, 1, "--strict")[0] == "the resume is exact, but 1 check failed"
 
 
+@pytest.mark.slow
 def test_the_findings_of_a_script_that_fails_are_shown(rehearse):
     mistakes = {
         "if hvd.rank() == 0:  # the only writer": "if True:",

@@ -28,6 +28,7 @@ def test_each_entry_point_replaces_only_the_recorded_attributes(group: str) -> N
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("group", GROUPS)
 def test_each_missing_target_gets_a_warning_or_a_refusal(group: str) -> None:
     handled = patch_probes.run("removed", group)
@@ -80,6 +81,7 @@ def test_a_changed_dynamo_affects_only_compiled_calls_of_hpc_dl(
     assert [part.count("current_tx is missing") for part in done.err.split("trained")] == [0, 1]
 
 
+@pytest.mark.slow
 def test_the_group_helper_of_a_supervised_job_takes_torchs_keywords(tmp_path: Path) -> None:
     """Libraries call it for a second world, such as that of an inference engine."""
     script = """

@@ -30,6 +30,7 @@ for busy in (0, 1):
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "comm",
     [

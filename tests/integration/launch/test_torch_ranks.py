@@ -49,6 +49,7 @@ def start(folder: Path, rank: int, port: int) -> subprocess.Popen[str]:
     )
 
 
+@pytest.mark.slow
 def test_a_failed_rank_ends_the_other(tmp_path: Path) -> None:
     (tmp_path / "script.py").write_text(SCRIPT)
     port = free_port()

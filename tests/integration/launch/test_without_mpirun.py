@@ -146,6 +146,7 @@ print("weights", hvd.size(), model.get_weights()[0].tolist())
 """
 
 
+@pytest.mark.slow
 @pytest.mark.needs("tensorflow")
 @pytest.mark.parametrize(
     "variables",
@@ -181,8 +182,10 @@ def test_doctor_runs_its_all_reduce(tmp_path, has_torch, communicator):
     ("body", "options", "message"),
     [
         ("echo 'libmpi.so.40: cannot open' >&2; exit 127", (), "libmpi.so.40"),
-        (PALS, ("--mpirun", "mpiexec"), "--allocation"),
-        (PALS, ("--mpirun-arg=--verbose",), "no mpirun was found"),
+        pytest.param(PALS, ("--mpirun", "mpiexec"), "--allocation", marks=pytest.mark.slow),
+        pytest.param(
+            PALS, ("--mpirun-arg=--verbose",), "no mpirun was found", marks=pytest.mark.slow
+        ),
     ],
     ids=["broken", "named", "options"],
 )
@@ -194,6 +197,7 @@ def test_an_mpirun_that_is_broken_or_wanted_is_an_error(machine, body, options, 
     assert "Traceback" not in err
 
 
+@pytest.mark.slow
 @pytest.mark.needs("mpi4py")
 @pytest.mark.parametrize(
     "script",
@@ -210,6 +214,7 @@ def test_an_mpi_world_of_one_rank_is_an_error(machine, script):
     assert re.search("failed with exit code 1: .*Load your site's MPI module", err)
 
 
+@pytest.mark.slow
 @pytest.mark.needs("mpi4py")
 def test_the_import_of_mpi_warns_at_once(machine):
     code, _, err = machine.launch("if not RANK: from mpi4py import MPI; os._exit(3)")
@@ -229,10 +234,17 @@ signal.signal(signal.SIGTERM, save)
     ("failure", "expected", "message"),
     [
         ("raise KeyError('loss')", 1, "rank 1 failed with exit code 1: KeyError: 'loss'"),
-        ("sys.exit(7)", 7, "rank 1 failed with exit code 7"),
-        ("os._exit(5)", 5, "rank 1 ended the job with exit code 5"),
+        pytest.param("sys.exit(7)", 7, "rank 1 failed with exit code 7", marks=pytest.mark.slow),
+        pytest.param(
+            "os._exit(5)", 5, "rank 1 ended the job with exit code 5", marks=pytest.mark.slow
+        ),
         ("os.kill(os.getpid(), signal.SIGKILL)", 137, "rank 1 was killed by signal 9"),
-        ("os.kill(os.getppid(), signal.SIGKILL)", 137, "rank 1 was killed by signal 9"),
+        pytest.param(
+            "os.kill(os.getppid(), signal.SIGKILL)",
+            137,
+            "rank 1 was killed by signal 9",
+            marks=pytest.mark.slow,
+        ),
     ],
     ids=["exception", "exit", "_exit", "killed", "keeper"],
 )
@@ -244,12 +256,14 @@ def test_a_failure_ends_the_job_after_the_peers_have_saved(machine, failure, exp
     assert "continuing without it" not in err
 
 
+@pytest.mark.slow
 def test_the_job_does_not_pass_for_a_fault_tolerant_one(machine):
     check = "from hpc_dl.comm.protocol import FaultTolerant\n"
     check += "assert not any(isinstance(each, FaultTolerant) for each in (comm, comm.split(0)))"
     assert machine.launch(CONNECT + check)[0] == 0
 
 
+@pytest.mark.slow
 def test_a_crash_is_blamed_and_not_the_peer_that_waited_for_it(machine):
     crash = "if RANK: os.kill(os.getpid(), signal.SIGKILL)\ncomm.barrier()"
     code, _, err = machine.launch(CONNECT + crash)
@@ -257,6 +271,7 @@ def test_a_crash_is_blamed_and_not_the_peer_that_waited_for_it(machine):
     assert "rank 1 was killed by signal 9" in err
 
 
+@pytest.mark.slow
 def test_a_rank_that_never_connects_does_not_hang_the_others(machine):
     code, _, err = machine.launch(f"if RANK: sys.exit(){CONNECT}")
     assert code not in (0, 124)
@@ -269,7 +284,11 @@ PAUSE = "if RANK: os.kill(os.getpid(), signal.SIGSTOP)\ncomm.barrier()"
 
 @pytest.mark.parametrize(
     ("number", "handler", "expected"),
-    [(signal.SIGTERM, HANDLER, 75), (signal.SIGINT, "", 130), (signal.SIGKILL, "", -9)],
+    [
+        (signal.SIGTERM, HANDLER, 75),
+        pytest.param(signal.SIGINT, "", 130, marks=pytest.mark.slow),
+        pytest.param(signal.SIGKILL, "", -9, marks=pytest.mark.slow),
+    ],
     ids=["SIGTERM", "SIGINT", "SIGKILL"],
 )
 def test_a_signal_to_the_launcher_ends_all_ranks(machine, number, handler, expected):
@@ -312,6 +331,7 @@ def test_a_stopped_job_saves_and_resumes(tmp_path, has_torch, number):
     assert machine.launch(UNTIL_STOPPED)[0] == 0
 
 
+@pytest.mark.slow
 def test_status_shows_the_last_step_of_a_run_that_ends_early(machine):
     script = "from hpc_dl import world\nworld.init_framework()\n"
     script += "for step in (1, 2, 3): world.report(loss=1.0, step=step, of=4)"
@@ -319,6 +339,7 @@ def test_status_shows_the_last_step_of_a_run_that_ends_early(machine):
     assert "75 %" in finish(machine.start("status"))[1]
 
 
+@pytest.mark.slow
 def test_only_rank_0_reads_the_input(machine):
     (machine.folder / "input").write_text("skipped\nline\n")
     with open(machine.folder / "input", "rb", buffering=0) as file:

@@ -46,7 +46,13 @@ pytestmark = pytest.mark.system
 
 @pytest.mark.parametrize(
     ("redundancy", "nodes", "lost"),
-    [("partner", 2, 1), ("partner", 3, 1), ("xor:set=4", 4, 1), ("rs:k=2", 4, 2), ("rs:k=2", 3, 2)],
+    [
+        ("partner", 2, 1),
+        pytest.param("partner", 3, 1, marks=pytest.mark.slow),
+        ("xor:set=4", 4, 1),
+        ("rs:k=2", 4, 2),
+        pytest.param("rs:k=2", 3, 2, marks=pytest.mark.slow),
+    ],
 )
 def test_the_files_of_lost_nodes_are_rebuilt(
     tmp_path: Path, redundancy: str, nodes: int, lost: int, caplog: pytest.LogCaptureFixture
@@ -92,7 +98,9 @@ def test_damaged_files_are_rebuilt(
 
 
 @pytest.mark.parametrize("redundancy", [None, "xor:set=4"])
-@pytest.mark.parametrize("nodes", [[3, 1, 0, 2], [1, 2, 3, 0]])
+@pytest.mark.parametrize(
+    "nodes", [[3, 1, 0, 2], pytest.param([1, 2, 3, 0], marks=pytest.mark.slow)]
+)
 def test_nodes_may_come_in_another_order(
     tmp_path: Path, redundancy: str | None, nodes: list[int]
 ) -> None:
@@ -245,6 +253,7 @@ def test_a_node_keeps_one_save_and_its_parity(tmp_path: Path) -> None:
         assert sizes["parity"] == pytest.approx(sizes["shard"] / 3, rel=0.1)
 
 
+@pytest.mark.slow
 @settings(max_examples=30, deadline=None)
 @given(st.data())
 def test_lost_files_of_any_sizes_are_rebuilt(data: st.DataObject) -> None:

@@ -174,6 +174,7 @@ def test_no_fault_loses_a_checkpoint_and_no_brief_one_ends_the_job(
     assert not findings, "\n".join(map(str, findings[:30]))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("share", [3, pytest.param(1, marks=pytest.mark.slow)])
 def test_no_fault_stops_a_report(root: Path, monkeypatch: pytest.MonkeyPatch, share: int) -> None:
     def report(steps: range, complete: bool) -> None:

@@ -103,6 +103,7 @@ WAITS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("waits", WAITS)
 def test_rank_that_raises_ends_the_job(run: Run, waits: str) -> None:
     outcome = run("raise ZeroDivisionError('on purpose')", WAITS[waits], ranks=3)
@@ -125,6 +126,7 @@ def test_thread_that_raises_ends_the_job(run: Run) -> None:
     assert "ZeroDivisionError: in a thread" in outcome.text
 
 
+@pytest.mark.slow
 def test_the_scripts_own_thread_hook_is_called_first(run: Run) -> None:
     fail = """
         from hpc_dl.comm import abort
@@ -138,7 +140,9 @@ def test_the_scripts_own_thread_hook_is_called_first(run: Run) -> None:
     assert "own hook: ZeroDivisionError" in outcome.text
 
 
-@pytest.mark.parametrize(("status", "code"), [("3", 3), ("'no data here'", 1)])
+@pytest.mark.parametrize(
+    ("status", "code"), [("3", 3), pytest.param("'no data here'", 1, marks=pytest.mark.slow)]
+)
 def test_exit_with_an_error_code_ends_the_job(run: Run, status: str, code: int) -> None:
     outcome = run(f"sys.exit({status})", WAITS["small all-reduce"])
     assert outcome.code == code
@@ -162,6 +166,7 @@ def test_a_caught_or_successful_exit_does_not_end_the_job(run: Run) -> None:
     assert "ending the job" not in outcome.text
 
 
+@pytest.mark.slow
 @pytest.mark.needs("horovod")
 def test_error_over_horovod_ends_the_job(run: Run) -> None:
     outcome = run("raise ZeroDivisionError('on purpose')", "comm.barrier()", comm="horovod")
@@ -171,7 +176,9 @@ def test_error_over_horovod_ends_the_job(run: Run) -> None:
 
 
 @pytest.mark.promise("a stall in one of hpc_dl's collectives is reported")
-@pytest.mark.parametrize("waits", ["small all-reduce", "staged all-reduce"])
+@pytest.mark.parametrize(
+    "waits", ["small all-reduce", pytest.param("staged all-reduce", marks=pytest.mark.slow)]
+)
 def test_stalled_rank_is_named_and_the_job_goes_on(run: Run, waits: str) -> None:
     # Not the report of the barrier before, to which that rank may have come late, too.
     report = r"in allreduce.*: rank 2 has not"
@@ -227,6 +234,7 @@ def test_a_stall_in_the_agreement_of_many_ranks_is_reported_and_ends_the_job(
     assert re.search(r"in barrier 'late' .* rank 2 has not.*stall abort", outcome.text)
 
 
+@pytest.mark.slow
 def test_a_stall_between_nodes(run: Run) -> None:
     """With one rank on each node the report cannot name the late ones."""
     outcome = run(
@@ -301,6 +309,7 @@ def test_horovods_variables_follow_its_rules(
     assert run_threads(1, limits) == [expected]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "join",
     [

@@ -43,6 +43,7 @@ def test_without_workers(by_batches: bool) -> None:
     check(by_batches)
 
 
+@pytest.mark.slow
 def test_with_workers_that_read_ahead() -> None:
     """In a process of its own: this one may have threads, which workers must not be forked from."""
     code = """
@@ -91,7 +92,9 @@ def test_a_loader_with_another_batch_size_is_refused() -> None:
         next(sampler.count(loader))
 
 
-@pytest.mark.parametrize("batching", [{"batch_size": 3}, {"budget": 12}])
+@pytest.mark.parametrize(
+    "batching", [{"batch_size": 3}, pytest.param({"budget": 12}, marks=pytest.mark.slow)]
+)
 def test_workers_that_prefetch_keep_each_batch_with_its_weight(batching: dict) -> None:
     costs = torch.arange(40) % 7 + 1
     sampler, expected = (ShardedSampler(40, 1, 2, costs=costs, **batching) for _ in range(2))

@@ -145,7 +145,7 @@ def test_a_script_that_tracks_its_epoch_and_sets_it_resumes(make, tmp_path):
 
 
 @every_owner
-@pytest.mark.parametrize("kill", [3, 4])
+@pytest.mark.parametrize("kill", [3, pytest.param(4, marks=pytest.mark.slow)])
 def test_a_restart_that_sets_an_earlier_epoch_is_refused(make, kill, tmp_path):
     def script(run):
         loader, owner = make()
@@ -287,7 +287,16 @@ def with_stream_between(run, epoch, a, b, c):
         run.train(loader)
 
 
-@pytest.mark.parametrize("body", [in_turn, leader_last, with_looks, zipped, with_stream_between])
+@pytest.mark.parametrize(
+    "body",
+    [
+        in_turn,
+        pytest.param(leader_last, marks=pytest.mark.slow),
+        pytest.param(with_looks, marks=pytest.mark.slow),
+        zipped,
+        with_stream_between,
+    ],
+)
 def test_several_loops_of_an_epoch_resume_from_every_step(body, tmp_path):
     def script(run):
         loaders = {"a": shuffled(0), "b": shuffled(100, 4), "c": shuffled(200, 2)}
@@ -303,7 +312,9 @@ def test_several_loops_of_an_epoch_resume_from_every_step(body, tmp_path):
 
 @pytest.mark.parametrize("saves", [False, True])
 @pytest.mark.parametrize("order", [1, -1])
-@pytest.mark.parametrize("length", [2, 3, 5])
+@pytest.mark.parametrize(
+    "length", [pytest.param(2, marks=pytest.mark.slow), 3, pytest.param(5, marks=pytest.mark.slow)]
+)
 def test_zipped_loaders_resume_without_set_epoch(length, order, saves, tmp_path):
     def script(run):
         run.track(a=(a := shuffled(0)), b=(b := shuffled(100, length)))

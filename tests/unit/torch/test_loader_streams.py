@@ -227,7 +227,14 @@ def test_a_save_does_not_move_a_stream_that_continues_after_break(world, tmp_pat
 
 
 @pytest.mark.system
-@pytest.mark.parametrize(("steps", "is_told"), [(2, False), (2, True), (4, False)])
+@pytest.mark.parametrize(
+    ("steps", "is_told"),
+    [
+        (2, False),
+        pytest.param(2, True, marks=pytest.mark.slow),
+        pytest.param(4, False, marks=pytest.mark.slow),
+    ],
+)
 def test_epochs_that_end_early_and_start_over_in_a_worker_are_refused(steps, is_told):
     stream = Counting()
     loader = Loader(stream, None, **FORK | {"num_workers": 1})
@@ -251,9 +258,9 @@ def own_share(samples):
     ("samples", "is_refused"),
     [
         (lambda: range(5), True),
-        (lambda: [7], True),
+        pytest.param(lambda: [7], True, marks=pytest.mark.slow),
         (lambda: [0] * 5, False),
-        (lambda: ["header", *own_share(range(6))], False),
+        pytest.param(lambda: ["header", *own_share(range(6))], False, marks=pytest.mark.slow),
     ],
 )
 def test_only_workers_that_read_the_same_data_are_refused(samples, is_refused):
