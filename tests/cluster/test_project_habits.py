@@ -56,6 +56,7 @@ def run_jobs(cluster, folder, jobs, submits):
     return codes, results
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("jobs", ["a", pytest.param("ab", marks=pytest.mark.slow)])
 def test_files_output_and_exit_codes_are_those_under_sbatch(cluster, tmp_path, jobs):
     plain_codes, plain = run_jobs(cluster, tmp_path / "work", jobs, submits=False)

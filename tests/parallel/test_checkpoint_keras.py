@@ -13,7 +13,7 @@ from hpc_dl.compress import unchecked
 
 pytestmark = [
     pytest.mark.system,
-    pytest.mark.ranks(2, backend="tensorflow"),
+    pytest.mark.ranks(2, backend="tensorflow", suite="slow"),
     pytest.mark.ranks(2, backend="torch"),
     pytest.mark.ranks(1, 3, backend=("tensorflow", "torch"), suite="slow"),
     pytest.mark.ranks(1, 2, 3, comm="horovod", backend=("tensorflow", "torch"), suite="slow"),

@@ -13,7 +13,7 @@ from hpc_dl.checkpoint.format.tensors import TensorFile
 pytestmark = [
     pytest.mark.ranks(2),
     pytest.mark.ranks(1, 3, suite="slow"),
-    pytest.mark.ranks(2, comm="horovod", suite="system"),
+    pytest.mark.ranks(2, comm="horovod", suite="slow"),
     pytest.mark.ranks(1, 3, comm="horovod", suite="slow"),
     pytest.mark.ranks(2, device="sim", suite="system"),
     pytest.mark.ranks(2, device=("mock", "gpu"), suite="slow"),

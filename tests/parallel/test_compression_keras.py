@@ -16,7 +16,8 @@ from hpc_dl.testing.same import assert_same_bytes
 
 pytestmark = [
     pytest.mark.system,
-    pytest.mark.ranks(2, backend=("tensorflow", "torch")),
+    pytest.mark.ranks(2, backend="torch"),
+    pytest.mark.ranks(2, backend="tensorflow", suite="slow"),
     pytest.mark.ranks(1, 3, backend=("tensorflow", "torch"), suite="slow"),
     pytest.mark.ranks(1, 2, 3, comm="horovod", backend=("tensorflow", "torch"), suite="slow"),
     pytest.mark.ranks(2, backend="tensorflow", device="gpu"),
@@ -206,6 +207,7 @@ def test_backward_passes_are_compressed_once():
         np.testing.assert_allclose(a, b, rtol=1e-4, atol=1e-5)
 
 
+@pytest.mark.ranks(2, backend="tensorflow")
 @pytest.mark.parametrize("eagerly", [False, True])
 def test_fit(eagerly):
     """In a graph and without one: replicas stay equal, and bytes are counted in each step."""
@@ -386,6 +388,7 @@ def test_tapes_compress_like_optimizers(spec, in_graph):
         np.testing.assert_allclose(a, b, rtol=1e-4, atol=2e-4)
 
 
+@pytest.mark.ranks(2, backend="tensorflow")
 @needs_tensorflow
 def test_tapes_support_auto():
     net = model()
@@ -397,6 +400,7 @@ def test_tapes_support_auto():
     assert equal_on_all_ranks(net.get_weights())
 
 
+@pytest.mark.ranks(2, backend="tensorflow")
 @needs_tensorflow
 def test_tapes_of_a_resumed_run_keep_their_residuals():
     """Also where the sets of variables change."""
@@ -523,6 +527,7 @@ def test_the_callback_of_metrics_reports_the_loss_of_each_batch_to_the_guard():
     np.testing.assert_allclose(reported, losses_of(net, batches) * 2, rtol=1e-3)
 
 
+@pytest.mark.ranks(2, backend="tensorflow")
 @pytest.mark.promise("when layers are frozen")
 @pytest.mark.filterwarnings("ignore:Gradients do not exist for variables")
 @pytest.mark.parametrize("spec", ["onebit", "powersgd:rank=2"])
@@ -553,6 +558,7 @@ def test_residuals_are_sent_once_while_the_set_of_variables_changes(spec):
         np.testing.assert_allclose(total, mean.reshape(-1), rtol=1e-3, atol=1e-3)
 
 
+@pytest.mark.ranks(2, backend="tensorflow")
 @pytest.mark.parametrize("xla", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_residuals_follow_the_loss_scale(xla):
     if xla and keras.backend.backend() != "tensorflow":

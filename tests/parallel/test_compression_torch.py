@@ -29,7 +29,7 @@ pytestmark = [
     pytest.mark.ranks(2, comm="horovod", suite="slow"),
     pytest.mark.ranks(1, 3, comm="horovod", suite="slow"),
     pytest.mark.ranks(2, comm="horovod", device=("mock", "gpu"), suite="slow"),
-    pytest.mark.ranks(2, device="sim", suite="system"),
+    pytest.mark.ranks(2, device="sim", suite="slow"),
     pytest.mark.ranks(2, device=("mock", "gpu"), suite="slow"),
 ]
 
@@ -105,7 +105,6 @@ def averaged(net, step: int) -> list[torch.Tensor]:
 
 
 @pytest.mark.ranks(2, comm="horovod", suite="system")
-@pytest.mark.ranks(3, suite="system")
 @pytest.mark.promise("Replicas stay identical")
 @pytest.mark.parametrize("spec", SPECS)
 def test_replicas_stay_equal_and_learn(spec):
@@ -285,7 +284,6 @@ def test_gradients_that_are_not_finite_are_so_on_all_ranks_and_then_forgotten(de
 
 
 @pytest.mark.ranks(2, comm="horovod", suite="system")
-@pytest.mark.ranks(3, suite="system")
 @pytest.mark.promise("A run resumes bit for bit")
 @pytest.mark.parametrize(
     "spec",
@@ -630,7 +628,6 @@ def steps_of(optimizer) -> set[int]:
 
 
 @pytest.mark.ranks(2, comm="horovod", suite="system")
-@pytest.mark.ranks(3, suite="system")
 @pytest.mark.parametrize(
     "spec", ["onebit", "powersgd:rank=2", pytest.param("randomk:ratio=0.1", marks=pytest.mark.slow)]
 )

@@ -333,7 +333,7 @@ def train(folder, kind, seed=None, kill=None, loop="epochs", **saving):
 
 
 @pytest.mark.parametrize("kind", [Noisy, StatefulStream])
-@pytest.mark.parametrize("seeds", [range(8), pytest.param(range(8, 60), marks=pytest.mark.slow)])
+@pytest.mark.parametrize("seeds", [range(3), pytest.param(range(3, 60), marks=pytest.mark.slow)])
 def test_other_passes_change_neither_training_nor_a_resume(folder, kind, seeds):
     whole = train(folder / "whole", kind)
     for seed in seeds:

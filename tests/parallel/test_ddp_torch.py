@@ -25,7 +25,7 @@ pytestmark = [
     pytest.mark.ranks(2),
     pytest.mark.ranks(1, 3, suite="slow"),
     pytest.mark.ranks(1, 2, 3, comm="horovod", suite="slow"),
-    pytest.mark.ranks(2, device="sim", suite="system"),
+    pytest.mark.ranks(2, device="sim", suite="slow"),
     pytest.mark.ranks(2, device=("mock", "gpu"), suite="slow"),
 ]
 
@@ -152,6 +152,7 @@ def test_several_passes_are_compressed_once():
     assert state.traffic().steps == 2
 
 
+@pytest.mark.ranks(2, device="sim", suite="system")
 def test_a_step_with_an_infinite_gradient_leaves_no_trace(device):
     model, optimizer, state = make("topk:ratio=0.05", device=device)
     scaler = torch.amp.GradScaler(device.type, init_scale=1.0)
@@ -266,6 +267,7 @@ def test_residuals_follow_the_loss_scale(compression, uses_ddp, device):
     torch.testing.assert_close(run(None), run(64.0), rtol=0, atol=0)
 
 
+@pytest.mark.ranks(2, device="sim", suite="system")
 @pytest.mark.parametrize(
     ("mode", "compression"),
     list(zip(MODES, ["int4", "onebit", "topk", [("b", "none"), ("*", "qsgd")]], strict=True)),

@@ -220,7 +220,7 @@ def test_a_loop_of_the_script_may_call_the_callbacks(rows):
     assert int(net.optimizer.iterations) == 1
 
 
-@pytest.mark.parametrize("is_assigned", [False, True])
+@pytest.mark.parametrize("is_assigned", [pytest.param(False, marks=pytest.mark.slow), True])
 def test_a_training_function_of_the_script_may_take_several_batches(rows, is_assigned):
     if keras.backend.backend() != "tensorflow":
         pytest.skip("only there does the function read the iterator")
@@ -436,7 +436,7 @@ def test_values_and_objects():
         hvd.broadcast_global_variables(0)
 
 
-@pytest.mark.parametrize("masked", [False, True])
+@pytest.mark.parametrize("masked", [pytest.param(False, marks=pytest.mark.slow), True])
 def test_batch_normalisation_over_all_ranks(masked):
     generator = np.random.default_rng(1)
     # Ranks contribute different numbers of samples.

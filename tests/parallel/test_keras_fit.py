@@ -173,7 +173,6 @@ def test_a_custom_step_gets_its_inputs_as_in_one_process():
     assert_same_training(hvd.fit(make(), x, batch_size=7, **QUIET), expected)
 
 
-@pytest.mark.ranks(2, backend="tensorflow")
 def test_steps_are_those_of_one_process():
     size = hvd.size()
     x, y = samples(16 * size)
@@ -321,7 +320,6 @@ def batches_of(kind, package, count, batch_size, request):
         ),
     ],
 )
-@pytest.mark.ranks(2, backend="tensorflow")
 def test_dealt_batches_equal_one_process(package, kind, request, caplog, device):
     package = package_or_skip(package)
     if kind == "loader" and BACKEND != "torch":
@@ -456,7 +454,6 @@ def test_a_generator_may_fill_the_same_arrays_again():
     assert_same_training(hvd.fit(network(), batches(), **QUIET), network().fit(x, y, 4, **QUIET))
 
 
-@pytest.mark.ranks(2, backend="tensorflow")
 def test_an_error_of_the_data_ends_all_ranks_and_the_next_fit_works():
     x, y = samples(4, "float32")
 
@@ -795,7 +792,6 @@ def test_bad_input_is_refused_before_the_first_step(folder):
     assert int(model.optimizer.iterations) == 0
 
 
-@pytest.mark.ranks(2, backend="tensorflow")
 def test_data_that_differs_between_ranks_is_refused():
     several_ranks()
     x, y = samples(16)

@@ -138,6 +138,7 @@ def test_the_optimizer_of_an_inner_model_is_distributed_and_resumed(package, fol
     assert furthest(train(hvd.fit, saving(folder)), found) == 0
 
 
+@pytest.mark.slow
 @without_jax
 @pytest.mark.parametrize("package", PACKAGES)
 def test_an_optimizer_outside_the_model_is_distributed(package, folder, device):
@@ -158,6 +159,7 @@ def test_an_optimizer_outside_the_model_is_distributed(package, folder, device):
     assert furthest(train(hvd.fit, 0.0, saving(folder / "plain")), train(hvd.fit, 0.0)) == 0
 
 
+@pytest.mark.slow
 @without_jax
 @pytest.mark.parametrize("package", PACKAGES)
 def test_a_plain_optimizer_is_refused_only_if_a_resume_would_lose_it(package, folder):
@@ -242,7 +244,7 @@ def test_residuals_that_cannot_follow_the_loss_scale_are_refused():
 
 
 @pytest.mark.parametrize("package", PACKAGES)
-@pytest.mark.parametrize("on_all_ranks", [True, False])
+@pytest.mark.parametrize("on_all_ranks", [True, pytest.param(False, marks=pytest.mark.slow)])
 def test_stop_training_acts_at_its_step(package, on_all_ranks):
     package = package_or_skip(package)
     model = network(package)
@@ -302,7 +304,7 @@ def test_a_remote_monitor_runs_on_the_first_rank():
 
 @without_jax
 @pytest.mark.parametrize("package", PACKAGES)
-@pytest.mark.parametrize("has_callback", [True, False])
+@pytest.mark.parametrize("has_callback", [True, pytest.param(False, marks=pytest.mark.slow)])
 def test_model_fit_gives_each_rank_its_own_masks(package, has_callback, device):
     package = package_or_skip(package)
     dropout = package.layers.Dropout(0.5)
@@ -394,7 +396,7 @@ def exported(folder, *options):
 
 
 @pytest.mark.parametrize("package", PACKAGES)
-@pytest.mark.parametrize("kind", ["average", "best"])
+@pytest.mark.parametrize("kind", ["average", pytest.param("best", marks=pytest.mark.slow)])
 def test_export_and_load_give_the_weights_that_fit_has_ended_with(package, kind, folder):
     package = package_or_skip(package)
 
@@ -435,7 +437,7 @@ def test_a_fit_that_builds_on_an_extended_one_is_refused(folder):
         train("stages", 2, is_independent=False)
 
 
-@pytest.mark.parametrize("initial_epoch", [0, 2])
+@pytest.mark.parametrize("initial_epoch", [0, pytest.param(2, marks=pytest.mark.slow)])
 def test_a_later_fit_keeps_the_reports_of_earlier_ones(initial_epoch, folder, monkeypatch):
     def start(name, crashes_at=None):
         monkeypatch.setenv("HPC_DL_RUN_DIR", str(folder / name))

@@ -15,7 +15,8 @@ from hpc_dl.training import omissions
 
 pytestmark = [
     pytest.mark.system,
-    pytest.mark.ranks(2, backend=("tensorflow", "torch")),
+    pytest.mark.ranks(2, backend="torch"),
+    pytest.mark.ranks(2, backend="tensorflow", suite="slow"),
     pytest.mark.ranks(2, backend="jax", suite="slow"),
     pytest.mark.ranks(1, 3, backend="tensorflow", suite="slow"),
     # Keras' own variables on torch, with NumPy 2.
@@ -58,6 +59,7 @@ def classifier(package=keras):
     return net, np.linspace(0, 1, 7)[:, None], np.array([1.0, 0, 1, 0, 1, 1, 1])[:, None]
 
 
+@pytest.mark.ranks(2, backend="tensorflow")
 @pytest.mark.parametrize("package", ["keras", pytest.param("tf_keras", marks=pytest.mark.slow)])
 def test_evaluate_returns_the_metrics_of_all_ranks(package):
     if package == "tf_keras" and BACKEND != "tensorflow":

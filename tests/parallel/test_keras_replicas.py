@@ -14,7 +14,7 @@ from hpc_dl.keras.backend import to_numpy
 
 pytestmark = [
     pytest.mark.system,
-    pytest.mark.ranks(2, backend="tensorflow"),
+    pytest.mark.ranks(2, backend="tensorflow", suite="slow"),
     pytest.mark.ranks(2, backend="torch"),
     pytest.mark.ranks(2, backend="jax", suite="slow"),
     pytest.mark.ranks(1, 3, backend=("tensorflow", "torch"), suite="slow"),

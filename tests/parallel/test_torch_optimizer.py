@@ -32,7 +32,7 @@ pytestmark = [
     pytest.mark.ranks(2, comm="horovod", suite="system"),
     pytest.mark.ranks(1, 3, comm="horovod", suite="slow"),
     pytest.mark.ranks(2, comm="horovod", device=("mock", "gpu"), suite="slow"),
-    pytest.mark.ranks(2, device="sim", suite="system"),
+    pytest.mark.ranks(2, device="sim", suite="slow"),
     pytest.mark.ranks(2, device=("mock", "gpu"), suite="slow"),
 ]
 

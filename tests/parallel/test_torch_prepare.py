@@ -22,8 +22,8 @@ from hpc_dl.training import shares
 
 pytestmark = [
     pytest.mark.ranks(2),
-    pytest.mark.ranks(3, suite="system"),
-    pytest.mark.ranks(2, device="sim", suite="system"),
+    pytest.mark.ranks(3, suite="slow"),
+    pytest.mark.ranks(2, device="sim", suite="slow"),
     pytest.mark.ranks(1, suite="slow"),
     pytest.mark.ranks(2, device=("mock", "gpu"), suite="slow"),
     pytest.mark.filterwarnings("ignore:This DataLoader will create", "ignore:.*fork"),
@@ -173,6 +173,8 @@ def test_values_and_gradients_are_those_of_the_whole_batch(name, kind, device):
     assert_same(train(*hvd.prepare(model, optimizer, loader), device), expected)
 
 
+@pytest.mark.ranks(3, suite="system")
+@pytest.mark.ranks(2, device="sim", suite="system")
 @pytest.mark.parametrize("count", [17, 19])
 def test_the_last_global_batch_is_that_of_one_process_with_the_samplers_weight(count, device):
     control, optimizer, loader = create(count)
@@ -235,6 +237,7 @@ def test_a_step_compiles_as_one_graph(device):
     assert_same(found, train(*create(), lambda function: function))
 
 
+@pytest.mark.ranks(2, device="sim", suite="system")
 def test_a_step_does_not_wait_for_the_device(divided, device, counted):
     model, loader = hvd.prepare(nn.Linear(3, 3).double(), data.DataLoader(samples(24), 8))
     group = hvd.global_process_set.group()
@@ -380,6 +383,7 @@ def test_the_error_of_a_sample_does_not_shift_the_shares(divided):
 # --- bad input ----------------------------------------------------------------------------
 
 
+@pytest.mark.ranks(3, suite="system")
 @pytest.mark.parametrize("kind", ["prepared", "global_batch"])
 @pytest.mark.parametrize(("count", "error"), [(18, None), (17, "unequal shares"), (13, "filler")])
 def test_unequal_shares_need_weights(kind, count, error, divided, device):

@@ -13,7 +13,7 @@ pytestmark = [
     pytest.mark.ranks(2),
     pytest.mark.ranks(1, 3, suite="slow"),
     pytest.mark.ranks(1, 2, 3, comm="horovod", suite="slow"),
-    pytest.mark.ranks(2, device="sim", suite="system"),
+    pytest.mark.ranks(2, device="sim", suite="slow"),
     pytest.mark.ranks(2, device=("mock", "gpu"), suite="slow"),
 ]
 

@@ -71,9 +71,9 @@ class Case(SimpleNamespace):
 
 
 def in_its_suite(case):
-    """Leave the rows of ``eden``, ``auto`` and rules to the slow suite, since they take longest."""
-    is_quick = case.compression in ("none", "bf16", "fp8")
-    return pytest.param(case, id=str(case), marks=[] if is_quick else pytest.mark.slow)
+    """Leave a row to the slow suite, unless it combines ``fp8`` with ZeRO or DDP."""
+    in_ci = case.compression == "fp8" and case.layout != "plain"
+    return pytest.param(case, id=str(case), marks=[] if in_ci else pytest.mark.slow)
 
 
 def table(text):

@@ -253,9 +253,16 @@ def check(output: str | None) -> None:
     assert "FAILED" not in output, output
 
 
+def in_its_suite(example: Example) -> object:
+    """Keep in CI the README's scripts, and others that share the launch of two PyTorch ranks."""
+    script = Run(example.page, example.ranks, (example.saved_as or "example.py",), example.text)
+    in_ci = example.page == "README.md" or script.kind == (2, False)
+    return pytest.param(script, marks=() if in_ci else pytest.mark.slow)
+
+
 @pytest.mark.parametrize(
     "script",
-    [Run(e.page, e.ranks, (e.saved_as or "example.py",), e.text) for e in examples()],
+    [in_its_suite(example) for example in examples()],
     ids=lambda run: f"{run.page}-{run.ranks}",
 )
 @pytest.mark.promise(

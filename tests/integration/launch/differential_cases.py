@@ -20,7 +20,6 @@ class Case:
         files: Other files.
         setup: Python code that runs in the directory beforehand.
         ranks: The number of ranks.
-        slow: Whether it is left out of the default test run.
         repeats: Whether the launcher also prints the error that the script has sent elsewhere.
         difference: The start of the row in the docs that lists a known difference.
     """
@@ -32,7 +31,6 @@ class Case:
     files: Mapping[str, str] = field(default_factory=dict)
     setup: str = ""
     ranks: int = 1
-    slow: bool = False
     repeats: bool = False
     difference: str = ""
 
@@ -114,7 +112,7 @@ START = {
         command=("link.py",),
         setup="import os; os.symlink('src/train.py', 'link.py')",
     ),
-    "no extension": Case(IDENTITY, path="train", slow=True),
+    "no extension": Case(IDENTITY, path="train"),
     "compiled script": Case(
         IDENTITY,
         command=("train.pyc",),
@@ -146,11 +144,11 @@ START = {
         "",
         setup=r"open('train.py', 'wb').write(b'# coding: latin-1\r\nprint(ascii(\'\xe9\'))')",
     ),
-    "no inherited future imports": Case("def f(x: int): pass\nprint(f.__annotations__)", slow=True),
+    "no inherited future imports": Case("def f(x: int): pass\nprint(f.__annotations__)"),
     "file after chdir": Case(
         "os.chdir('/'); print(os.path.exists(__file__)); import helper", files={"helper.py": OWN}
     ),
-    "source of a function": Case("import inspect; print(inspect.getsource(write))", slow=True),
+    "source of a function": Case("import inspect; print(inspect.getsource(write))"),
     "interpreter state": Case(
         "import gc, warnings\n"
         "print(sys.flags, sys.warnoptions, warnings.filters, gc.isenabled(), sys.gettrace())\n"
@@ -188,16 +186,16 @@ START = {
         "import tokenize", command=("-m", "train"), files={"tokenize.py": OWN}
     ),
     "data directory with a standard name": Case(
-        "import json; print(json.dumps(1))", files={"json/a.txt": ""}, slow=True
+        "import json; print(json.dumps(1))", files={"json/a.txt": ""}
     ),
 }
 
 EXIT = {
     "exit code": Case(PENDING + "sys.exit(3)", 3),
-    "exit with None": Case(PENDING + "raise SystemExit", slow=True),
+    "exit with None": Case(PENDING + "raise SystemExit"),
     "exit with a message": Case(PENDING + "sys.exit('no data')", 1),
-    "exit with a tuple": Case("sys.exit((1, 2))", 1, slow=True),
-    "exit with True": Case("sys.exit(True)", 1, slow=True),
+    "exit with a tuple": Case("sys.exit((1, 2))", 1),
+    "exit with True": Case("sys.exit(True)", 1),
     "exit with -1": Case("exit(-1)", 255),
     "exit with 256": Case("sys.exit(256)"),
     "immediate exit with 0": Case(PENDING + "print('done', end=''); os._exit(0)"),
@@ -207,12 +205,11 @@ EXIT = {
         "print(sys.argv)"
     ),
     "killed": Case("print('a', end=''); os.kill(os.getpid(), signal.SIGKILL)", 137),
-    "exit in a thread": Case("after_main(lambda: sys.exit(4))", slow=True),
+    "exit in a thread": Case("after_main(lambda: sys.exit(4))"),
     "exit in a signal handler": Case(
         PENDING + "signal.signal(signal.SIGTERM, lambda *_: sys.exit(5))\n"
         "signal.raise_signal(signal.SIGTERM)",
         5,
-        slow=True,
     ),
     "exit handler sets the code": Case("atexit.register(os._exit, 6)", 6),
     "all descriptors closed": Case("os.closerange(3, 1024); print('done')"),
@@ -236,12 +233,12 @@ ERRORS = {
     "chained exception": Case(
         "try:\n    1 / 0\nexcept Exception as e:\n    e.add_note('n'); raise OSError('x') from e", 1
     ),
-    "exception group": Case("raise ExceptionGroup('all', [ValueError(1)])", 1, slow=True),
-    "recursion": Case(PENDING + "sys.tracebacklimit = 0\ndef f(): f()\nf()", 1, slow=True),
+    "exception group": Case("raise ExceptionGroup('all', [ValueError(1)])", 1),
+    "recursion": Case(PENDING + "sys.tracebacklimit = 0\ndef f(): f()\nf()", 1),
     "unprintable exception": Case(
         "class E(Exception):\n    def __str__(self): raise TypeError\nraise E", 1
     ),
-    "undecodable message": Case("raise ValueError(os.fsdecode(b'\\xff'))", 1, slow=True),
+    "undecodable message": Case("raise ValueError(os.fsdecode(b'\\xff'))", 1),
     "exception hook": Case(
         "import traceback\n"
         "def hook(kind, error, trace):\n"
@@ -294,13 +291,11 @@ SHUTDOWN = {
         "import zipfile; z = zipfile.ZipFile('a.zip', 'w'); z.writestr(zipfile.ZipInfo('a'), 'b')\n"
         "sys.exit(1)",
         1,
-        slow=True,
     ),
     "generator cleanup": Case(
         "def batches():\n    try:\n        yield\n    finally:\n        print('closed')\n"
         "loader = batches(); next(loader); 1 / 0",
         1,
-        slow=True,
     ),
     "C streams": Case(
         "import ctypes; c = ctypes.CDLL(None); c.fopen.restype = ctypes.c_void_p\n"
@@ -314,10 +309,10 @@ SHUTDOWN = {
         "1 / 0",
         1,
     ),
-    "fork pool": Case(POOL.format("fork"), slow=True),
+    "fork pool": Case(POOL.format("fork")),
     "spawn pool": Case(POOL.format("spawn")),
-    "spawn pool in a module": Case(POOL.format("spawn"), command=("-m", "train"), slow=True),
-    "forkserver pool": Case(POOL.format("forkserver"), slow=True),
+    "spawn pool in a module": Case(POOL.format("spawn"), command=("-m", "train")),
+    "forkserver pool": Case(POOL.format("forkserver")),
     "forked child shuts down": Case(
         "import warnings; warnings.filterwarnings('ignore', '.*is multi-threaded')\n"
         "if not os.fork():\n"
@@ -330,7 +325,7 @@ SHUTDOWN = {
 PEERS = {
     "peer raises": Case(SAVING_PEER + "raise OSError('corrupt')", 1, ranks=2),
     "peer is killed": Case(SAVING_PEER + "os.kill(os.getpid(), 9)", 137, ranks=2),
-    "peer exits": Case(SAVING_PEER + "sys.exit(3)", 3, ranks=2, slow=True),
+    "peer exits": Case(SAVING_PEER + "sys.exit(3)", 3, ranks=2),
     "peer with MPI raises": Case(
         "from mpi4py import MPI\n" + SAVING_PEER + PENDING + "1 / 0", 1, ranks=2
     ),
@@ -340,41 +335,32 @@ PEERS = {
         "1 / 0",
         1,
         ranks=2,
-        slow=True,
     ),
     "ranks end at different times": Case(
         "if RANK: write('done'); os._exit(0)\nwait_for('done'); time.sleep(3); write('saved')",
         ranks=2,
-        slow=True,
     ),
-    "DDP": Case(
-        DDP + "atexit.register(write, f'closed{RANK}'); dist.barrier()", ranks=2, slow=True
-    ),
-    "DDP fails": Case(
-        DDP + "if RANK == 0: time.sleep(1000)\n" + PENDING + "1 / 0", 1, ranks=2, slow=True
-    ),
+    "DDP": Case(DDP + "atexit.register(write, f'closed{RANK}'); dist.barrier()", ranks=2),
+    "DDP fails": Case(DDP + "if RANK == 0: time.sleep(1000)\n" + PENDING + "1 / 0", 1, ranks=2),
     "adapter fails": Case(
         "import logging; logging.basicConfig(level='ERROR')\n"
         "import hpc_dl.torch as hvd; hvd.init(); hvd.barrier()\n"
         "sys.excepthook = sys.__excepthook__\n" + SAVING_PEER + PENDING + "1 / 0",
         1,
         ranks=2,
-        slow=True,
     ),
 }
 
 DIFFERENT = {
     "frames": Case("print(sys._getframe().f_back is None)", difference="The call stack"),
-    "fork": Case("os.fork() or os._exit(0)", difference="`os.fork()`", slow=True),
+    "fork": Case("os.fork() or os._exit(0)", difference="`os.fork()`"),
     "file at exit": Case(
         "atexit.register(lambda: print('__file__' in globals()))", difference="`__file__`"
     ),
     "exception hook that exits": Case(
         "sys.excepthook = lambda *_: sys.exit(0)\n1 / 0", difference="`sys.excepthook`"
     ),
-    "interrupt": Case(
-        PENDING + "raise KeyboardInterrupt", 130, difference="`KeyboardInterrupt`", slow=True
-    ),
+    "interrupt": Case(PENDING + "raise KeyboardInterrupt", 130, difference="`KeyboardInterrupt`"),
     "crash": Case(NO_CORE + "os.abort()", 134, difference="A crash in compiled code"),
 }
 

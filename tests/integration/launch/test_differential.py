@@ -18,6 +18,12 @@ pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
 
 HERE = Path(__file__).parent
 DOCS = HERE.parents[2] / "docs" / "reference" / "launchers.md"
+#: Each case takes two launches, so CI runs only a few of each group.
+IN_CI = {
+    *("script", "module", "arguments", "own modules with standard names"),
+    *("exit code", "killed", "exception", "pickle in an exit handler", "order", "spawn pool"),
+    *("peer raises", "frames"),
+}
 
 
 @dataclass(frozen=True)
@@ -93,7 +99,7 @@ def read_lines(path: Path) -> list[str]:
 @pytest.mark.parametrize(
     "case",
     [
-        pytest.param(case, id=name, marks=[pytest.mark.slow] if case.slow else [])
+        pytest.param(case, id=name, marks=[] if name in IN_CI else [pytest.mark.slow])
         for name, case in CASES.items()
     ],
 )

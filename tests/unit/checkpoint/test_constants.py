@@ -65,7 +65,7 @@ def start_as(monkeypatch):
 
 
 @pytest.mark.parametrize("stop", [4, 8], ids=["finished", "unfinished"])
-@pytest.mark.parametrize("rate", [float, torch.tensor])
+@pytest.mark.parametrize("rate", [float, pytest.param(torch.tensor, marks=pytest.mark.slow)])
 def test_another_rate_is_refused_with_a_remedy_that_works(tmp_path, monkeypatch, stop, rate):
     train(tmp_path, 4, rate(0.25))
     with pytest.raises(CheckpointError, match=r"0.25 to 0.5.*HPC_DL_MAY_CHANGE=optimizer\.lr"):
@@ -80,7 +80,11 @@ def test_another_rate_is_refused_with_a_remedy_that_works(tmp_path, monkeypatch,
 
 
 @pytest.mark.filterwarnings("ignore:The epoch parameter")  # from SequentialLR in torch 2.6
-@pytest.mark.parametrize("change", [{"length": 16}, {"lr": 0.3, "weight_decay": 0.1}], ids=str)
+@pytest.mark.parametrize(
+    "change",
+    [{"length": 16}, pytest.param({"lr": 0.3, "weight_decay": 0.1}, marks=pytest.mark.slow)],
+    ids=str,
+)
 @pytest.mark.parametrize("name", SCHEDULES)
 def test_an_accepted_change_gives_the_rates_of_the_new_script(tmp_path, start_as, name, change):
     run = partial(train, schedule=SCHEDULES[name])

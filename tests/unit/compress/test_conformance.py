@@ -58,11 +58,15 @@ VARIANTS: dict[str, tuple[str, ...]] = {
     "sketch": ("kind=projection,ratio=0.2", "ratio=0.2,keep=0.05,error_feedback=bf16"),
     "demo": ("decay=1", "k=8,decay=1,error_feedback=bf16", "error_feedback=off"),
 }
-#: All of them; CI runs each compressor's defaults, and `make test-all` the rest.
+#: One compressor of each family. CI runs their defaults, and `make test-all` all of `SPECS`.
+IN_CI = ("bf16", "fp8", "eden", "onebit", "topk", "powersgd")
 SPECS = [
-    pytest.param(f"{name}:{options}" if options else name, marks=[pytest.mark.slow] * (number > 0))
+    pytest.param(
+        f"{name}:{options}" if options else name,
+        marks=[] if name in IN_CI and not options else pytest.mark.slow,
+    )
     for name in names()
-    for number, options in enumerate(("", *VARIANTS.get(name, ())))
+    for options in ("", *VARIANTS.get(name, ()))
 ]
 
 #: Claims that hold for all options of a compressor.

@@ -335,7 +335,9 @@ def _assert_equal_traces(device: list[Trace], host: list[Trace]) -> None:
             np.testing.assert_allclose(health or 0, like or 0, rtol=1e-3)
 
 
-@pytest.mark.parametrize("size", [1, 2, 3])
+@pytest.mark.parametrize(
+    "size", [pytest.param(1, marks=pytest.mark.slow), 2, pytest.param(3, marks=pytest.mark.slow)]
+)
 @pytest.mark.parametrize("spec", EXCHANGED)
 def test_exchanges_equal_those_on_the_host(spec: str, size: int, device: torch.device) -> None:
     scheme = make(spec)
@@ -374,7 +376,9 @@ def test_shared_momentum_equals_that_on_the_host(device: torch.device) -> None:
     _assert_equal_traces(_exchanged(scheme, 2, UNIT, device), host)
 
 
-@pytest.mark.parametrize("size", [1, 2, 3])
+@pytest.mark.parametrize(
+    "size", [pytest.param(1, marks=pytest.mark.slow), 2, pytest.param(3, marks=pytest.mark.slow)]
+)
 @pytest.mark.parametrize("spec", [*LOW_RANK, "powersgd:error_feedback=int8"])
 @pytest.mark.parametrize("events", [(), (2,)])
 def test_low_rank_is_the_same_but_for_rounding(

@@ -145,7 +145,7 @@ def cases():
         for event in EVENTS:
             if (script, event) == ("has ended", "error"):
                 continue  # Python ignores an exception in an exit handler.
-            is_main = script in ("exits with 0", "has ended") or event == "warning"
+            is_main = script == "exits with 0" or event == "warning"
             is_main |= (script, event) in AMBIGUOUS
             marks = () if is_main else pytest.mark.slow
             yield pytest.param(script, event, marks=marks, id=f"{script}-{event}")

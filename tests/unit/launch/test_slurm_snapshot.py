@@ -205,6 +205,7 @@ def test_an_editable_install_is_included(
     assert start().stdout == "v1\n"
 
 
+@pytest.mark.slow
 def test_an_editable_install_with_its_own_finder_is_included(project: Path) -> None:
     script = f"""\
 import importlib.util, sys
@@ -416,6 +417,7 @@ print(*(x for x in names if getattr(os, x) is not getattr(posix, x)))
     assert start().stdout == "access getxattr listdir listxattr lstat scandir stat system\n"
 
 
+@pytest.mark.slow
 def test_an_edit_with_the_same_size_and_time_is_noticed_during_the_job(project):
     edit = "cp -p a.py old; sed -i s/1/2/ a.py a.yaml; touch -r old a.py; rm b.py"
     # The command names no file, so its changes stand for those of a user.
@@ -447,6 +449,7 @@ for name in ("a", "b c", "d", "conf/e", "f", "link", "gone"):
 """
 
 
+@pytest.mark.slow
 def test_all_ranks_and_starts_read_what_a_command_has_written(project):
     create(project, {f"{x}.yaml": "1\n" for x in ("a", "b c", "d", "conf/e", "f", "gone")})
     create(project, {"train.py": COMMANDS, "settings.py": "print(1)"})
@@ -458,6 +461,7 @@ def test_all_ranks_and_starts_read_what_a_command_has_written(project):
     assert "a.yaml has changed during a command" in first.stderr
 
 
+@pytest.mark.slow
 def test_a_command_does_not_reveal_the_users_edits(project):
     """The user edits before a command, after it, and while the job waits for its training."""
     script = """\
@@ -476,6 +480,7 @@ print(*(open(f"{name}.yaml").read() for name in ("before", "during", "after")))
     assert Path("during.yaml").read_text() == "2"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("command", "requests"), [("ffmpeg -i 7.mp4", 0), ("cat 17.yaml", 7)])
 def test_a_command_costs_requests_only_for_the_files_that_it_names(
     project, monkeypatch, command, requests
@@ -490,6 +495,7 @@ def test_a_command_costs_requests_only_for_the_files_that_it_names(
     assert reads.call_count + stamps.call_count <= requests
 
 
+@pytest.mark.slow
 def test_only_files_that_the_script_has_read_count_as_edited(project):
     script = """\
 import os
@@ -509,6 +515,7 @@ with Checkpointer("checkpoints").track(state={"weight": 1}) as checkpoint:
     assert "and differs in early.yaml, late.yaml\n" in done.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("write", ["open('a.yaml', 'x')", "os.rename('missing', 'a.yaml')"])
 def test_a_failed_write_does_not_reveal_an_edit(project, write):
     script = f"import os\ntry: {write}\nexcept OSError: print(open('a.yaml').read())"
@@ -536,6 +543,7 @@ print(open("read.yaml").read(), os.path.exists("written.yaml"), os.path.exists("
     assert "read.yaml, which is new" in first.stderr
 
 
+@pytest.mark.slow
 def test_a_script_whose_directory_was_renamed_imports_through_it(project):
     script = "import os, sys; sys.path.append(os.path.dirname(__file__) + '/..'); import model"
     create(project, {"scripts/a.py": script, "model.py": "print('v1')"})
@@ -545,6 +553,7 @@ def test_a_script_whose_directory_was_renamed_imports_through_it(project):
     assert (done.stdout, "create them again: scripts" in done.stderr) == ("v1\n", True)
 
 
+@pytest.mark.slow
 def test_an_added_file_is_seen_if_an_argument_names_it(project):
     create(project, {"train.py": "import glob; print(glob.glob('*.yaml'))"})
     submit("train.py", "--", "--config=named.yaml")
@@ -552,6 +561,7 @@ def test_an_added_file_is_seen_if_an_argument_names_it(project):
     assert start().stdout == "['named.yaml']\n"
 
 
+@pytest.mark.slow
 def test_a_link_to_a_configuration_follows_only_the_jobs_own_changes(project):
     script = "open('b.yaml', 'w').write('job')\n"
     script += "print(open('to_a.yaml').read(), open('to_b.yaml').read())"
@@ -574,6 +584,7 @@ def test_a_file_that_changes_during_the_job_is_named_at_its_end(project):
     assert "train.py changed while the job ran" in notice
 
 
+@pytest.mark.slow
 @pytest.mark.needs("git")
 def test_trackers_record_the_submitted_commit(project, monkeypatch):
     script = """\
@@ -660,7 +671,7 @@ def test_a_lost_snapshot_is_not_replaced_unasked(project):
     assert hpc_dl("resume", "run", "--set", "snapshot=false").exit_code == 0
 
 
-@pytest.mark.parametrize("size", [1, 50])
+@pytest.mark.parametrize("size", [1, pytest.param(50, marks=pytest.mark.slow)])
 def test_a_rank_reads_only_the_files_that_it_uses(project, monkeypatch, size):
     create(project, {f"lib{number}/a.py": "" for number in range(size)})
     submit("train.py")

@@ -291,7 +291,14 @@ def test_graphs_without_gradients_for_the_optimizer_stay_whole() -> None:
     assert graphs() == 1
 
 
-@pytest.mark.parametrize("setting", [False, "no_optimization", "python_reducer"])
+@pytest.mark.parametrize(
+    "setting",
+    [
+        False,
+        pytest.param("no_optimization", marks=pytest.mark.slow),
+        pytest.param("python_reducer", marks=pytest.mark.slow),
+    ],
+)
 def test_optimize_ddp_turns_it_off(setting: Any) -> None:
     net = Net(chain)
     _owner = Owner(net)
@@ -308,7 +315,7 @@ def test_it_ends_with_the_optimizer() -> None:
     assert graphs() == 1
 
 
-@pytest.mark.parametrize("strict", [True, False])
+@pytest.mark.parametrize("strict", [True, pytest.param(False, marks=pytest.mark.slow)])
 def test_export_gets_one_graph(strict: bool) -> None:
     net, x = Net(chain), torch.ones(2, WIDTH)
     _owner = Owner(net)

@@ -313,10 +313,10 @@ def no_warning(monkeypatch):
 @pytest.mark.parametrize(
     ("seeds", "has_workers", "every"),
     [
-        (range(150), False, 1),
-        pytest.param(range(12), True, 5, marks=pytest.mark.system),
-        pytest.param(range(150, 2000), False, 1, marks=pytest.mark.slow),
-        pytest.param(range(12, 100), True, 1, marks=[pytest.mark.slow, pytest.mark.timeout(1800)]),
+        (range(30), False, 1),
+        pytest.param(range(3), True, 5, marks=pytest.mark.system),
+        pytest.param(range(30, 2000), False, 1, marks=pytest.mark.slow),
+        pytest.param(range(3, 100), True, 1, marks=[pytest.mark.slow, pytest.mark.timeout(1800)]),
     ],
 )
 def test_the_loaders_agree_and_ours_resumes_from_every_batch(seeds, has_workers, every):

@@ -164,7 +164,7 @@ class KilledError(Exception):
     [(kind, {}) for kind in (Counting, Sticky, Once, OpenFile)]
     + [(kind, {"skip_ahead": True}) for kind in (Counting, Sticky)],
 )
-@pytest.mark.parametrize("looks", [False, True])
+@pytest.mark.parametrize("looks", [pytest.param(False, marks=pytest.mark.slow), True])
 def test_a_stream_with_a_state_has_torchs_epochs_and_resumes(world, tmp_path, kind, options, looks):
     (tmp_path / "lines").write_text("1\n2\n3\n4\n")
 

@@ -55,14 +55,18 @@ def start_around_a_barrier(is_early, kind="allreduce"):
     ("size", "count"),
     [
         (2, 100),
-        (3, 100),
+        pytest.param(3, 100, marks=pytest.mark.slow),
         (20, 6),  # More than 16 ranks compare their calls with an all-reduce.
         pytest.param(2, 1000, marks=SLOW),
         pytest.param(5, 400, marks=SLOW),
         pytest.param(20, 40, marks=SLOW),
     ],
 )
-@pytest.mark.parametrize("idle_seconds", [0.001, 3600.0], ids=["eager poller", "no poller"])
+@pytest.mark.parametrize(
+    "idle_seconds",
+    [0.001, pytest.param(3600.0, marks=pytest.mark.slow)],
+    ids=["eager poller", "no poller"],
+)
 def test_random_programs(size, count, idle_seconds, monkeypatch):
     monkeypatch.setattr(by_name, "IDLE_SECONDS", idle_seconds)
     run(size, lambda rank: [check_program(seed) for seed in range(count)])
