@@ -1,7 +1,8 @@
 """`Store`: list, create, verify, read and remove the checkpoints in a directory.
 
 A checkpoint is a directory such as ``step-000000120.7``, the 7th save, after 120 steps. Each rank
-writes a shard into it. The manifest commits the checkpoint: it is written last and removed first.
+writes a shard into it. The manifest commits the checkpoint. While the directory is being written or
+removed, it has its temporary name, so shards without either name have lost their manifest.
 Directories are never rewritten, so a step that is saved twice has two. The checkpoint with the name
 ``best`` is the newest one in ``_named/best``, a checkpoint directory of its own.
 
@@ -31,6 +32,7 @@ from hpc_dl.checkpoint.format.files import (
     read_file,
     remove_file,
     remove_folder,
+    rename_folder,
     write_durably,
 )
 from hpc_dl.checkpoint.format.manifest import EXPLICIT_KEY, NAME_KEY, Manifest
@@ -38,6 +40,7 @@ from hpc_dl.checkpoint.format.reader import CheckpointFiles, read_states
 from hpc_dl.checkpoint.format.shards import read_shards
 from hpc_dl.checkpoint.format.tree import Flat
 from hpc_dl.checkpoint.storage.lock import RESERVE, RESERVE_BYTES, Lock
+from hpc_dl.core.files import PART
 from hpc_dl.core.retries import retry, without_waiting
 from hpc_dl.errors import CheckpointError, OptionError
 
@@ -69,8 +72,8 @@ class Contents(NamedTuple):
 
     Attributes:
         complete: Checkpoints with a manifest. Their files may be corrupt; see `Store.verify`.
-        unreadable: Directories whose manifest is corrupt, too new or unreadable, with the error.
-            Only in the last case is that a `StorageError`.
+        unreadable: Directories whose manifest is lost, corrupt, too new or unreadable, with the
+            error. Only in the last case is that a `StorageError`.
         unfinished: Directories of running or aborted saves, and those that a purge has emptied.
     """
 
@@ -81,7 +84,7 @@ class Contents(NamedTuple):
     def inaccessible(self) -> list[tuple[int, int, StorageError]]:
         """Return the save's number, the step and the error of each manifest that may be intact."""
         return [
-            (*_numbers(folder), not_skipped(error, folder))
+            (*save_numbers(folder), not_skipped(error, folder))
             for folder, error in self.unreadable.items()
             if isinstance(error, StorageError)
         ]
@@ -104,11 +107,13 @@ class Store:
     Args:
         root: The directory.
         lock: The lock of the job that modifies it, which is checked before each change.
+        is_node_local: Whether it holds only copies, which are not kept without their manifest.
     """
 
-    def __init__(self, root: Path, lock: Lock | None = None):
+    def __init__(self, root: Path, lock: Lock | None = None, is_node_local: bool = False):
         self.root = root
         self._lock = lock
+        self._is_node_local = is_node_local
         self._writing: set[Path] = set()
         self._kinds: dict[Path, tuple[bytes, _Kind]] = {}
         """The hash and the kind of each decoded or written manifest."""
@@ -130,8 +135,12 @@ class Store:
 
     def names(self) -> list[str]:
         """Return the names of the named checkpoints, in alphabetical order."""
-        names = sorted(path.name for path in _list(self.root / NAMED))
-        return [name for name in names if _NAME.fullmatch(name) and self.named(name).has_saves()]
+        return sorted(
+            path.name
+            for path in _list(self.root / NAMED)
+            if _NAME.fullmatch(path.name)
+            and not all(self._is_unfinished(folder) for _, _, folder in Store(path)._folders())
+        )
 
     def has_saves(self) -> bool:
         """Return whether any save was completed, without reading a manifest."""
@@ -162,7 +171,7 @@ class Store:
         found = self._folders()
         for _, _, folder in found:
             with without_waiting():  # A later save can clean up as well.
-                if folder not in self._writing and _has_no_manifest(folder):
+                if folder not in self._writing and self._is_unfinished(folder):
                     self._clear(folder)
         if self.root.parent.name != NAMED and not exists(self.root / RESERVE):
             write_durably(self.root / RESERVE, [bytes(RESERVE_BYTES)])
@@ -174,6 +183,7 @@ class Store:
             raise CheckpointError(
                 f"another job has just created {folder}; use separate directories"
             )
+        write_durably(folder / (MANIFEST + PART), [])  # `commit` fills it, and renames it.
         self._writing.add(folder)
         return folder
 
@@ -198,7 +208,7 @@ class Store:
         self._kinds[folder] = xxhash.xxh3_128_digest(text), _Kind.of(manifest)
         self._decoded = None
         self._writing.discard(folder)
-        return Entry(manifest.step, _numbers(folder)[0], folder, manifest)
+        return Entry(manifest.step, save_numbers(folder)[0], folder, manifest)
 
     def discard(self, folder: Path) -> None:
         """Remove the directory of a failed save, once no rank writes to it any more.
@@ -218,7 +228,8 @@ class Store:
         for _, step, folder in self._folders():
             if step not in steps:
                 break
-            self.discard(folder)
+            if not self._has_lost_manifest(folder):
+                self.discard(folder)
 
     def contents(
         self,
@@ -241,7 +252,13 @@ class Store:
             try:
                 found.complete.append(self._entry(folder))
             except FileNotFoundError:
-                found.unfinished.append(folder)
+                if self._has_lost_manifest(folder):
+                    found.unreadable[folder] = CheckpointError(
+                        f"{folder} has lost its manifest, so its shards are kept but not used; "
+                        f"copy {MANIFEST} from a backup, or remove that directory"
+                    )
+                else:
+                    found.unfinished.append(folder)
             except CheckpointError as error:
                 found.unreadable[folder] = error
             else:
@@ -278,7 +295,7 @@ class Store:
             raise CheckpointError(f"{folder}: {error}") from error
         manifest = decoded[1]
         self._kinds[folder] = digest, _Kind.of(manifest)
-        return Entry(manifest.step, _numbers(folder)[0], folder, manifest)
+        return Entry(manifest.step, save_numbers(folder)[0], folder, manifest)
 
     def entries(self, until: Callable[[Entry], bool] | None = None) -> list[Entry]:
         """Return the complete checkpoints, newest first; see `contents` for ``until``.
@@ -342,7 +359,8 @@ class Store:
 
         Checkpoints with non-finite parameters do not count toward ``keep``, so they never displace
         finite ones. The newest checkpoint is kept in either case, for debugging. A checkpoint that
-        cannot be read is kept, and does not count either. Named checkpoints are never removed.
+        cannot be read is kept, and does not count either. Named checkpoints are never removed, and
+        nor are those that have lost their manifest.
 
         The only checkpoint of a step that is kept forever is not read once ``keep`` newer steps are
         known. It then does not count among the explicit saves, and stays even if it is damaged.
@@ -369,13 +387,13 @@ class Store:
             )
             if is_forever and saves[step] == 1:
                 with without_waiting():
-                    if folder not in self._writing and _has_no_manifest(folder):
+                    if folder not in self._writing and self._is_unfinished(folder):
                         old.append(folder)
                 continue
             try:
                 kind = self._kind(folder)
             except FileNotFoundError:
-                if folder not in self._writing:
+                if folder not in self._writing and self._is_unfinished(folder):
                     old.append(folder)
             except StorageError as error:
                 log.warning("%s", error)
@@ -394,7 +412,7 @@ class Store:
         newest = [folder for (_, finite), folder in of_step.items() if finite or keep is None][
             :keep
         ]
-        oldest = min((_numbers(folder)[0] for folder in newest), default=0) if keep else 0
+        oldest = min((save_numbers(folder)[0] for folder in newest), default=0) if keep else 0
         stay = {*newest, *(folder for _, folder, _ in complete[: 1 if keep else 0])}
         stay.update(list(explicit.values())[:keep])
         stay |= {folder for (step, _), folder in of_step.items() if _is_multiple(step, keep_every)}
@@ -404,7 +422,7 @@ class Store:
             if attempt < oldest and not _is_multiple(step, keep_every)
         ]
         with without_waiting():  # The next save tries again.
-            return [f for f in old if _numbers(f)[1] not in spare and self._clear(f)]
+            return [f for f in old if save_numbers(f)[1] not in spare and self._clear(f)]
 
     def _kind(self, folder: Path) -> _Kind:
         """Return the kind of a checkpoint, decoding its manifest at most once.
@@ -447,6 +465,21 @@ class Store:
             return read_states(entry.folder, entry.manifest, ranks, paths)
         return read_shards(entry.folder, entry.manifest, ranks, paths)
 
+    def _is_unfinished(self, folder: Path) -> bool:
+        """Return whether a directory is proven to be empty, or half written or removed."""
+        if not _has_no_manifest(folder):
+            return False
+        try:  # NFS keeps a removed file under a hidden name while it is open.
+            names = [path.name for path in _list(folder) if not path.name.startswith(".")]
+        except CheckpointError as error:
+            log.warning("%s", error)
+            return False
+        return self._is_node_local or not names or any(name.endswith(PART) for name in names)
+
+    def _has_lost_manifest(self, folder: Path) -> bool:
+        # In this order, because a running job may commit the save meanwhile.
+        return not self._is_unfinished(folder) and _has_no_manifest(folder)
+
     def _check_lock(self) -> None:
         if self._lock is not None:
             self._lock.check()
@@ -454,7 +487,7 @@ class Store:
     def _folders(self) -> list[tuple[int, int, Path]]:
         """Return (attempt, step, directory) for every checkpoint, newest first."""
         folders = [path for path in _list(self.root) if _FOLDER.fullmatch(path.name)]
-        return sorted(((*_numbers(folder), folder) for folder in folders), reverse=True)
+        return sorted(((*save_numbers(folder), folder) for folder in folders), reverse=True)
 
     def _clear(self, folder: Path) -> bool:
         """Remove a checkpoint; return False and log a warning if that fails."""
@@ -463,7 +496,7 @@ class Store:
             if is_link(folder):  # Its target belongs to another run, or to an archive.
                 remove_file(folder)
                 return True
-            remove_file(folder / MANIFEST)
+            rename_folder(folder / MANIFEST, folder / (MANIFEST + PART))
             return remove_folder(folder)
         except CheckpointError as error:
             log.warning("%s", error)
@@ -503,7 +536,7 @@ def _is_multiple(step: int, of: int | None) -> bool:
     return of is not None and step % of == 0
 
 
-def _numbers(folder: Path) -> tuple[int, int]:
+def save_numbers(folder: Path) -> tuple[int, int]:
     """Parse (attempt, step) from a directory name."""
     match = _FOLDER.fullmatch(folder.name)
     if match is None:

@@ -68,7 +68,7 @@ def _reason_to_skip(run: Path, states: RunStates, is_node_local: bool) -> str:
 def _prune(root: Path, keep: int, node_local: Path | None) -> list[Path]:
     with Lock(root) as lock:
         if node_local is not None:  # A node has only some of the files, so none can be verified.
-            return Store(node_folder(root, node_local)).prune(keep)
+            return Store(node_folder(root, node_local), is_node_local=True).prune(keep)
         store = Store(root, lock)
         finite = [entry for entry in store.entries() if entry.manifest.divergence is None]
         for newest in finite[:1]:

@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 import xxhash
 
-from hpc_dl.core.files import LARGEST_MANIFEST, read_bounded, replace_file, sync_folder
+from hpc_dl.core.files import LARGEST_MANIFEST, PART, read_bounded, replace_file, sync_folder
 from hpc_dl.core.retries import retry
 from hpc_dl.errors import CheckpointError
 
@@ -283,7 +283,7 @@ def make_folder(path: Path) -> bool:
 
 
 def rename_folder(path: Path, target: Path) -> bool:
-    """Rename a directory; return False if the target exists.
+    """Rename a directory or file; return False if it is missing, or the target directory exists.
 
     Raises:
         CheckpointError: It cannot be renamed.
@@ -329,7 +329,8 @@ def remove_folder(path: Path) -> bool:
 def _remove_folder(path: Path) -> bool:
     try:
         with os.scandir(path) as found:
-            entries = list(found)
+            # Temporary files go last, because they mark the directory as unfinished.
+            entries = sorted(found, key=lambda entry: entry.name.endswith(PART))
         for entry in entries:
             if entry.is_dir(follow_symlinks=False):
                 _remove_folder(Path(entry.path))

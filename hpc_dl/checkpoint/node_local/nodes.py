@@ -99,7 +99,7 @@ def open_level(
         return None
     folder, nodes = found
     sets = divide_into_sets(len(nodes.ranks), scheme) if scheme else []
-    store = Store(folder)
+    store = Store(folder, is_node_local=True)
 
     def last_attempt() -> int:
         return max(store.last_attempt(), shared.last_attempt() if ranks.rank == 0 else 0)

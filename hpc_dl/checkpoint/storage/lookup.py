@@ -4,7 +4,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from hpc_dl.checkpoint.format.manifest import FOLLOWS_KEY
-from hpc_dl.checkpoint.store import MANIFEST, NAMED, Contents, Entry, Store
+from hpc_dl.checkpoint.store import MANIFEST, NAMED, Contents, Entry, Store, save_numbers
 from hpc_dl.errors import CheckpointError, OptionError
 
 #: The name of the checkpoint with the weights that Keras' ``fit`` swaps in after its last step.
@@ -83,6 +83,17 @@ def _is_result(entry: Entry, newest: Entry | None) -> bool:
     return entry.name == END_OF_FIT and newest is not None and entry.step == newest.step
 
 
+def _precedes(folder: Path, chosen: Entry, wanted: int | str | None, for_weights: bool) -> bool:
+    """Return whether an unreadable checkpoint might have been preferred to the ``chosen`` one."""
+    attempt, step = save_numbers(folder)
+    if folder.parent == chosen.folder.parent:
+        return attempt > chosen.attempt and wanted in (None, step, chosen.name)
+    if not _is_named(folder):
+        return wanted is None and step > chosen.step
+    is_result = for_weights and folder.parent.name in (END_OF_FIT, END_OF_TRAINING)
+    return wanted is None and is_result and step >= chosen.step
+
+
 def step_of_name(root: Path, name: str) -> int | None:
     """Return the step of a named checkpoint, or None if a checkpoint directory has none."""
     store = Store(root)
@@ -103,7 +114,7 @@ def find_checkpoint(
 
     Raises:
         OptionError: None matches. The message lists the steps and names that exist.
-        CheckpointError: There are none, or one that may match cannot be read.
+        CheckpointError: There are none, or the newest one that may match cannot be read.
     """
     is_single = (path / MANIFEST).exists()
     store = Store(checkpoint_directory(path))
@@ -121,7 +132,14 @@ def find_checkpoint(
     if matching:
         if (divergence := matching[0].manifest.divergence) is not None:
             warn(f"step {matching[0].step} has diverged: {divergence}")
-        return store, min(matching, key=lambda entry: entry.manifest.divergence is not None)
+        chosen = min(matching, key=lambda entry: entry.manifest.divergence is not None)
+        for folder, error in found.unreadable.items():
+            if _precedes(folder, chosen, wanted, for_weights):
+                raise CheckpointError(
+                    f"{error}. To use the older checkpoint of step {chosen.step}, pass its "
+                    f"directory instead: {chosen.folder}"
+                )
+        return store, chosen
     for folder, error in found.unreadable.items():
         if not isinstance(wanted, str) or folder.parent.name == wanted:
             raise error

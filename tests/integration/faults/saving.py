@@ -112,7 +112,7 @@ class Ground(NamedTuple):
             code, _ = hit(root, fault)
             if isinstance(fault.kind, int):
                 assert code in (0, REFUSED), f"a save that failed with {fault} ended with {code}"
-                assert not list(root.rglob("*" + PART)) or fault.kind == errno.EIO
+                assert not list(root.rglob("shard*" + PART)) or fault.kind == errno.EIO
             else:
                 assert code == -9, f"{fault} did not happen: exit code {code}"
             check(root, (3,) if code == 0 else (2, 3))

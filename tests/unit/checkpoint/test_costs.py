@@ -150,7 +150,7 @@ def test_a_resume_goes_back_one_checkpoint_at_a_time(many: Path, decoded, caplog
 @pytest.mark.parametrize(("keep", "every", "read"), [(None, None, []), (2, 1, [KEPT, KEPT - 1])])
 def test_pruning_does_not_read_what_is_kept_forever(many: Path, decoded, keep, every, read) -> None:
     store = Store(many)
-    (store.folder(3, 3) / MANIFEST).unlink()
+    (store.folder(3, 3) / MANIFEST).rename(store.folder(3, 3) / f"{MANIFEST}.part")
     assert store.prune(keep, keep_every=every, keep_explicit=True) == [store.folder(3, 3)]
     assert decoded == read
 

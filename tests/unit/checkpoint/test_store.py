@@ -11,6 +11,7 @@ from checkpoints import RANKS, save, state
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from hpc_dl.checkpoint import Checkpointer, load
 from hpc_dl.checkpoint.format import files
 from hpc_dl.checkpoint.format.manifest import SCHEMA, Manifest
 from hpc_dl.checkpoint.format.shards import SMALL, divide
@@ -87,7 +88,7 @@ def test_a_disk_that_fails_for_a_moment_costs_no_checkpoint(
 
 def test_the_next_save_removes_unfinished_folders_except_running_saves(tmp_path: Path) -> None:
     killed = Store(tmp_path).begin(1)
-    (killed / "shard.part").write_bytes(b"x")
+    (killed / "shard").write_bytes(b"x")
     store = Store(tmp_path)
     running = store.begin(2)
     assert not killed.exists()
@@ -97,6 +98,42 @@ def test_the_next_save_removes_unfinished_folders_except_running_saves(tmp_path:
     store.discard(running)
     assert not running.exists()
     assert store.contents().unfinished == [other]
+
+
+def test_a_checkpoint_that_has_lost_its_manifest_is_kept_and_named(tmp_path: Path) -> None:
+    save(tmp_path, 1)
+    lost = Store(tmp_path).folder(1, 1)
+    (lost / MANIFEST).unlink()
+    shards = set(lost.iterdir())
+    with Checkpointer(tmp_path) as checkpoint, pytest.raises(CheckpointError, match="can be read"):
+        checkpoint.track(x=np.zeros(1)).restore()
+    Store(tmp_path).discard_newest([1])
+    for step in (2, 3):
+        save(tmp_path, step, keep=1)
+    assert set(lost.iterdir()) == shards
+    assert "has lost its manifest" in str(Store(tmp_path).contents().unreadable[lost])
+    assert Store(tmp_path, is_node_local=True).prune(1) == [lost]
+
+
+@pytest.mark.parametrize("damage", [Path.unlink, lambda path: path.write_text("{")])
+@pytest.mark.parametrize("name", [None, "best", "end-of-training"])
+def test_load_skips_no_newer_checkpoint(tmp_path: Path, damage, name: str | None) -> None:
+    x = np.zeros(1)
+    with Checkpointer(tmp_path, async_save=False).track(x=x) as checkpoint:
+        for step in (1, 2):
+            checkpoint.save(step)
+        checkpoint.save(3, name=name)
+    store = Store(tmp_path)
+    (store.begin(4) / "shard").touch()  # A save in progress is no damage, and nor is an older one.
+    damage(store.folder(1, 1) / MANIFEST)
+    wanted = "best" if name == "best" else None
+    assert load(tmp_path, name=wanted, x=x) == 3
+    newest = (store.named(name) if name else store).newest().folder
+    damage(newest / MANIFEST)
+    with pytest.raises(CheckpointError, match=f"{newest.name}.* its manifest") as raised:
+        load(tmp_path, name=wanted, x=x)
+    remedy = tmp_path if wanted else str(raised.value).split()[-1]
+    assert load(remedy, x=x) == load(tmp_path, step=2, x=x) == 2
 
 
 def test_a_newer_format_is_an_error_that_names_its_version(tmp_path: Path) -> None:
