@@ -31,6 +31,7 @@ def exchange():
 """
 
 
+@pytest.mark.slow
 def test_the_watchdog_waits_for_days_and_old_sends_are_not_pending(launch):
     script = """
 import json

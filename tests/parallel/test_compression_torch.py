@@ -339,7 +339,7 @@ def test_different_compression_on_ranks_is_an_error():
         wrapped(net, "onebit" if hvd.rank() else "topk:ratio=0.01")
 
 
-@pytest.mark.parametrize("op", [hvd.Max, hvd.Product])
+@pytest.mark.parametrize("op", [hvd.Max, pytest.param(hvd.Product, marks=pytest.mark.slow)])
 def test_only_means_and_sums_are_compressed(op):
     with pytest.raises(OptionError, match="Average or Sum"):
         wrapped(network(), "onebit", op=op)
@@ -447,6 +447,7 @@ def test_a_state_of_another_model_on_one_rank_is_an_error_on_all(name, size, sai
         take(net, optimizer, [1])
 
 
+@pytest.mark.slow
 def test_a_state_of_another_model_stays_an_error_after_load_state_dict():
     if hvd.size() == 1:
         pytest.skip("one rank sends nothing")
@@ -459,6 +460,7 @@ def test_a_state_of_another_model_stays_an_error_after_load_state_dict():
         take(net, optimizer, [1])
 
 
+@pytest.mark.slow
 def test_an_unused_state_is_a_warning(caplog):
     class Own(hvd.Compressor):
         """A class of the user's own, with Horovod's interface."""
@@ -534,7 +536,7 @@ def test_adding_parameters_loses_nothing(spec, between):
     assert after.bytes_sent > before.bytes_sent > 0
 
 
-@pytest.mark.parametrize("broadcast", [False, True])
+@pytest.mark.parametrize("broadcast", [pytest.param(False, marks=pytest.mark.slow), True])
 def test_a_state_that_is_loaded_within_a_step_ends_the_step(broadcast, monkeypatch):
     """Buckets that were sent are waited for, and have no effect on the next step."""
     monkeypatch.setattr("hpc_dl.sync.reducer.OVERLAP_BYTES", 0)
@@ -596,6 +598,7 @@ def test_ranks_that_have_joined_take_part(monkeypatch, device):
     assert hvd.join() == hvd.size() - 1
 
 
+@pytest.mark.slow
 def test_compression_may_be_an_object_or_a_mapping():
     for compression in (
         {"name": "topk", "ratio": 0.05, "error_feedback": "bf16"},
@@ -654,7 +657,9 @@ def test_casts_are_served_after_a_join_over_every_communicator():
     assert equal_on_all_ranks(net)
 
 
-@pytest.mark.parametrize("spec", ["dgc:momentum=0.9", "topk:momentum=0.9"])
+@pytest.mark.parametrize(
+    "spec", ["dgc:momentum=0.9", pytest.param("topk:momentum=0.9", marks=pytest.mark.slow)]
+)
 def test_gradients_too_small_to_be_compressed_have_momentum_all_the_same(spec):
     """Also on one rank: the optimizer has none."""
 

@@ -188,7 +188,14 @@ def test_quantizing_a_gradient_again_is_refused(mode, set_to_none):
             model(0).backward()
 
 
-@pytest.mark.parametrize("clear", ["none", "in place", "data"])
+@pytest.mark.parametrize(
+    "clear",
+    [
+        "none",
+        pytest.param("in place", marks=pytest.mark.slow),
+        pytest.param("data", marks=pytest.mark.slow),
+    ],
+)
 def test_discarded_gradients_leave_no_trace(clear):
     def zero_grad():
         if clear != "data":
@@ -223,7 +230,10 @@ def test_a_pass_after_the_update_is_no_repeat():
     assert equal_on_all_ranks(model)
 
 
-@pytest.mark.parametrize("stored", [None, 0, 3])
+@pytest.mark.parametrize(
+    "stored",
+    [None, pytest.param(0, marks=pytest.mark.slow), pytest.param(3, marks=pytest.mark.slow)],
+)
 def test_eden_keeps_its_warmup_when_ddp_rebuilds_its_buckets(stored):
     if hvd.size() == 1:
         pytest.skip("one rank sends nothing")
@@ -241,7 +251,12 @@ def test_eden_keeps_its_warmup_when_ddp_rebuilds_its_buckets(stored):
 
 @pytest.mark.parametrize("uses_ddp", [True, False])
 @pytest.mark.parametrize(
-    "compression", ["int4:error_feedback=int8", "dgc:ratio=0.05", "eden:warmup=0"]
+    "compression",
+    [
+        "int4:error_feedback=int8",
+        pytest.param("dgc:ratio=0.05", marks=pytest.mark.slow),
+        pytest.param("eden:warmup=0", marks=pytest.mark.slow),
+    ],
 )
 def test_residuals_follow_the_loss_scale(compression, uses_ddp, device):
     """Scales are powers of two, so a run ends as one with a constant scale does."""
@@ -333,7 +348,14 @@ def test_a_model_may_have_a_process_group_of_some_ranks():
         )
 
 
-@pytest.mark.parametrize("compression", ["none", "powersgd:rank=2", "topk:ratio=0.05"])
+@pytest.mark.parametrize(
+    "compression",
+    [
+        pytest.param("none", marks=pytest.mark.slow),
+        "powersgd:rank=2",
+        pytest.param("topk:ratio=0.05", marks=pytest.mark.slow),
+    ],
+)
 def test_the_copies_of_an_fsdp_model_average_their_shards(compression):
     from torch.distributed.fsdp import fully_shard
     from torch.distributed.tensor import DTensor
@@ -387,7 +409,7 @@ def test_what_does_not_converge_is_refused_on_all_ranks():
         take(model, optimizer, [0])
 
 
-@pytest.mark.parametrize("is_wrapped", [False, True])
+@pytest.mark.parametrize("is_wrapped", [pytest.param(False, marks=pytest.mark.slow), True])
 def test_a_given_model_and_optimizer_are_not_searched_for(monkeypatch, is_wrapped):
     monkeypatch.setattr(sys.modules[hvd.comm_hook.__module__], "find_owners", None)
     model = DistributedDataParallel(Given())
@@ -400,7 +422,7 @@ def test_a_given_model_and_optimizer_are_not_searched_for(monkeypatch, is_wrappe
         take(model, optimizer, [0])
 
 
-@pytest.mark.parametrize("gives_model", [False, True])
+@pytest.mark.parametrize("gives_model", [pytest.param(False, marks=pytest.mark.slow), True])
 def test_a_given_optimizer_wins_over_one_that_the_search_would_find(gives_model):
     model = DistributedDataParallel(Given())
     optimizer, _unused = torch.optim.SGD(model.parameters()), torch.optim.Adam(model.parameters())

@@ -80,7 +80,11 @@ def several_ranks():
 @pytest.mark.parametrize("package", PACKAGES)
 @pytest.mark.parametrize(
     ("count", "global_batch"),
-    [(62, False), (47, None), pytest.param(2, False, marks=pytest.mark.slow)],
+    [
+        (62, False),
+        pytest.param(47, None, marks=pytest.mark.slow),
+        pytest.param(2, False, marks=pytest.mark.slow),
+    ],
 )
 @pytest.mark.ranks(2, backend="tensorflow")
 def test_arrays_of_any_length_equal_one_process(package, count, global_batch, device):

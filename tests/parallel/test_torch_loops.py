@@ -171,7 +171,16 @@ def assert_like_one_process(loop, *arguments, tolerance=1e-10, iterations=3, **o
     "option", ["plain", *(pytest.param(x, marks=pytest.mark.slow) for x in list(OPTIONS)[1:])]
 )
 @pytest.mark.parametrize(
-    "loop", [accumulation, gan, twin_critics, heads, branches, frozen_for_one_pass, checkpointed]
+    "loop",
+    [
+        accumulation,
+        gan,
+        twin_critics,
+        pytest.param(heads, marks=pytest.mark.slow),
+        pytest.param(branches, marks=pytest.mark.slow),
+        pytest.param(frozen_for_one_pass, marks=pytest.mark.slow),
+        checkpointed,
+    ],
 )
 def test_common_loops_train_like_one_process(loop, option, device):
     for clear in CLEARS:
@@ -224,7 +233,9 @@ def critics_alone(run):
     run.step(run.b)
 
 
-@pytest.mark.parametrize("clear", ["optimizer", "model in place"])
+@pytest.mark.parametrize(
+    "clear", ["optimizer", pytest.param("model in place", marks=pytest.mark.slow)]
+)
 def test_a_delayed_actor_may_pass_through_twin_critics(clear):
     def loop(run):
         for _ in range(3):
@@ -299,7 +310,7 @@ def test_a_scaler_sees_the_overflow_of_a_gradient_that_backward_left_local(optio
     assert_like_one_process(loop, "model", iterations=1, **options)
 
 
-@pytest.mark.parametrize("sparse", [False, True])
+@pytest.mark.parametrize("sparse", [pytest.param(False, marks=pytest.mark.slow), True])
 def test_each_pass_leaves_the_gradients_of_ddp(sparse, tmp_path):
     # With torch 2.5, the sparse case has hung on a busy machine, and the cause is not confirmed.
     # If it recurs, look for a rank that is freeing `ddp`: until pytorch/pytorch#154976, the group's

@@ -58,6 +58,7 @@ def run(script, tmp_path):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "setup",
     [

@@ -80,7 +80,9 @@ def test_the_attributes_of_keras_callbacks_are_compared_by_name():
     assert list(paths.values()) == [1, 0.5]
 
 
-@pytest.mark.parametrize(("digest", "code"), [("#same", 0), ("#other", 1)])
+@pytest.mark.parametrize(
+    ("digest", "code"), [pytest.param("#same", 0, marks=pytest.mark.slow), ("#other", 1)]
+)
 def test_a_variable_that_keras_renames_is_compared_by_value(digest, code):
     def start(numbers, path, text):
         return [Record([Step(n, {path: Fingerprint(text, True)}, [], {}) for n in numbers])]
@@ -89,6 +91,7 @@ def test_a_variable_that_keras_renames_is_compared_by_value(digest, code):
     assert judge(first, [1], lambda _: start([2], "adam/adam/momentum", digest)).code == code
 
 
+@pytest.mark.slow
 def test_slow_steps_shorten_the_default_length(rehearse, monkeypatch):
     monkeypatch.setattr(cli, "_SECONDS", 0.0)
     code, output = rehearse("")
@@ -98,7 +101,12 @@ def test_slow_steps_shorten_the_default_length(rehearse, monkeypatch):
 
 @pytest.mark.parametrize(
     ("update", "error", "code"),
-    [(1e-2, 1e-7, 2), (1e-2, 2e-5, 2), (1e-2, 1e-3, 1), (1e-7, 1e-7, 1)],
+    [
+        pytest.param(1e-2, 1e-7, 2, marks=pytest.mark.slow),
+        (1e-2, 2e-5, 2),
+        pytest.param(1e-2, 1e-3, 1, marks=pytest.mark.slow),
+        (1e-7, 1e-7, 1),
+    ],
 )
 def test_rounding_is_small_beside_both_the_values_and_their_update(update, error, code):
     weights = np.random.default_rng(0).normal(size=40_000)

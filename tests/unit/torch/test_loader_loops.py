@@ -121,7 +121,7 @@ every_owner = pytest.mark.parametrize("make", OWNERS.values(), ids=OWNERS)
 
 
 @every_owner
-@pytest.mark.parametrize("steps_per_epoch", [False, True])
+@pytest.mark.parametrize("steps_per_epoch", [pytest.param(False, marks=pytest.mark.slow), True])
 def test_a_loop_over_a_range_is_refused_in_its_first_step(make, steps_per_epoch, tmp_path):
     run = Run(tmp_path)
     loader, _ = make()
@@ -159,7 +159,14 @@ def test_a_restart_that_sets_an_earlier_epoch_is_refused(make, kill, tmp_path):
         start(script, tmp_path)
 
 
-@pytest.mark.parametrize("epochs", [(1, 2), (0, 0), (5, 1)])
+@pytest.mark.parametrize(
+    "epochs",
+    [
+        (1, 2),
+        pytest.param((0, 0), marks=pytest.mark.slow),
+        pytest.param((5, 1), marks=pytest.mark.slow),
+    ],
+)
 def test_a_loop_has_the_epoch_that_the_script_has_given_its_sampler(epochs):
     class Growing(Rotating):
         def __len__(self):
@@ -175,7 +182,7 @@ def test_a_loop_has_the_epoch_that_the_script_has_given_its_sampler(epochs):
         assert list(loader) == list(loader) == list(range(2 + epoch))
 
 
-@pytest.mark.parametrize("is_set_first", [False, True])
+@pytest.mark.parametrize("is_set_first", [pytest.param(False, marks=pytest.mark.slow), True])
 def test_a_distributed_sampler_that_is_created_in_each_epoch_reshuffles(is_set_first):
     def order(epoch):
         sampler = data.DistributedSampler(range(20), 1, 0)
@@ -190,7 +197,9 @@ def test_a_distributed_sampler_that_is_created_in_each_epoch_reshuffles(is_set_f
     assert [order(epoch) for epoch in range(3)] == [list(kept) for _ in kept.epochs(3)]
 
 
-@pytest.mark.parametrize("read", [list, lambda loader: next(iter(loader))])
+@pytest.mark.parametrize(
+    "read", [pytest.param(list, marks=pytest.mark.slow), lambda loader: next(iter(loader))]
+)
 def test_a_sampler_that_an_earlier_stage_has_used_skips_no_epochs(read):
     sampler = Rotating()
     for _ in range(2):
@@ -335,7 +344,9 @@ def test_zipped_loaders_resume_without_set_epoch(length, order, saves, tmp_path)
     assert start(script, tmp_path / "resumed") == whole
 
 
-@pytest.mark.parametrize("keep", [iter, hvd.DataLoader.endless])
+@pytest.mark.parametrize(
+    "keep", [pytest.param(iter, marks=pytest.mark.slow), hvd.DataLoader.endless]
+)
 def test_an_iterator_that_outlives_the_epochs_of_another_loader_goes_on(keep, tmp_path):
     def script(run):
         run.track(a=(a := shuffled(0)), b=(b := shuffled(100, 10)))
