@@ -18,6 +18,7 @@ from hpc_dl.cli.options import (
     host_options,
     parse_time,
     read_host_options,
+    resumes_option,
     step_timeout_option,
 )
 from hpc_dl.cluster.framework_variables import split_hosts
@@ -285,10 +286,11 @@ def _check_timeline(path: Path, may_lose_ranks: bool) -> str:
     type=click.IntRange(min=0),
     default=0,
     metavar="N",
-    help="Restart the job up to N times after a failure. A script with a Checkpointer "
-    f"resumes from its last checkpoint. Default: {DEFAULT_RECOVERIES} after a hang or a device "
+    help="Restart the job up to N times after a failure. This implies --resumes. "
+    f"Default: {DEFAULT_RECOVERIES} after a hang or a device "
     "error, and 0 after other failures.",
 )
+@resumes_option
 @click.option(
     "--hang-timeout",
     type=float,
@@ -344,6 +346,7 @@ def command(
     nproc_per_node: str | None = None,
     nnodes: int | None = None,
     step_timeout: float = 0.0,
+    resumes: bool = False,
 ) -> None:
     """Run a Python script on several ranks, on this machine, over ssh or in an allocation.
 
@@ -448,6 +451,7 @@ def command(
         step_timeout=step_timeout,
         all_hosts=assign_ranks(slots),
         allocation=site,
+        resumes=resumes or max_restarts > 0,
     )
     if notice:
         click.echo(f"hpc-dl launch: {notice}", err=True)

@@ -64,6 +64,11 @@ def read_host_options(hosts: str | None, hostfile: Path | None) -> dict[str, int
     return read_hostfile(hostfile)
 
 
+def resumes_option(function: Any) -> Any:
+    """Add ``--resumes`` to a command."""
+    return click.option("--resumes", is_flag=True, help=RESUMES_HELP)(function)
+
+
 def given_options() -> set[str]:
     """Return the names of the current command's options that the user has set explicitly."""
     context = click.get_current_context()
@@ -128,6 +133,10 @@ def _parse_quantity(text: str, kind: str, units: Mapping[str, float], example: s
     return value
 
 
+RESUMES_HELP = (
+    "Declare that the script loads its last checkpoint when it is started again. Without this, a "
+    "Checkpointer or a SIGUSR1 handler, a job that has trained is not restarted."
+)
 STEP_TIMEOUT_HELP = (
     "End and restart a job in which no rank has taken a step, read a batch, started a collective "
     "or called hpc_dl.health.progress() for this long, however busy it looks. It applies from the "

@@ -1,6 +1,7 @@
 """``hpc-dl resume``: resubmit a run, optionally with other resources or more arguments."""
 
 import sys
+from pathlib import Path
 from typing import Any
 
 import click
@@ -8,14 +9,13 @@ import click
 from hpc_dl.cli.run_status import find_run, is_launched, job_statuses, wait_for
 from hpc_dl.cli.submit import ScriptCommand, pop_sbatch_options, read_options, setting_options, warn
 from hpc_dl.errors import DataError, OptionError
+from hpc_dl.launch.slurm import submission, supervised_resume
 from hpc_dl.launch.slurm.jobs import ids
-from hpc_dl.launch.slurm.record import describe_partial_copy, is_task
-from hpc_dl.launch.slurm.submission import resume
-from hpc_dl.launch.snapshot.storage import describe_changes
+from hpc_dl.launch.slurm.record import OWN_SCRIPT, describe_partial_copy, is_task, read
 
 _SETTINGS = (
     *("nodes", "tasks_per_node", "gpus_per_node", "cpus_per_task", "mem", "time"),
-    *("partition", "account", "hang_timeout", "step_timeout"),
+    *("partition", "account", "resumes", "hang_timeout", "step_timeout"),
 )
 
 
@@ -48,7 +48,10 @@ def command(
 
     Options replace those of the run, and arguments after `--` are appended to its script's. Both
     stay in effect for later starts. With more arguments, a finished run continues too. Nodes that
-    failed during the run are excluded.
+    failed during the run are excluded. A run that was moved or copied, alone or with its project,
+    continues in its new place.
+
+    For a job of `hpc-dl supervise`, the batch script is submitted again, and gets the arguments.
 
     \b
     Examples:
@@ -62,21 +65,19 @@ def command(
         raise DataError(problem)
     if is_launched(folder) and not is_task(folder):
         raise OptionError(
-            f"{run} was not started by `hpc-dl submit`, so there is no job to submit again. To "
-            "resume it, run the same command as before"
+            f"{run} was not started by `hpc-dl submit` or `supervise`, so there is no job to submit "
+            "again. To resume it, run the same command as before"
         )
     more = pop_sbatch_options(values)
     given = read_options(values, pairs, more, ())
-    changes = "" if code or "snapshot" in given else describe_changes(folder)
-    # After a failure, an edit is as likely to be its fix as to belong to another experiment.
-    if changes and any(status.state in ("failed", "diverged") for status in job_statuses(folder)):
-        raise OptionError(
-            f"the run has failed, and {changes}; pass --code current to run the files as they are "
-            "now, or --code submitted"
-        )
-    kept = resume(folder, arguments, given, code == "current", warn)
-    if changes:
-        warn(f"{changes}; the job runs the submitted code, unless resumed with --code current")
+    if read(folder).template == OWN_SCRIPT:
+        kept = supervised_resume.resume(folder, arguments, given, code, warn)
+    else:
+        kept = submission.resume(folder, arguments, given, code, warn, lambda: _has_failed(folder))
     click.echo(f"submitted job {ids(kept.jobs[-1:])}; its run directory is {folder}")
     if wait:
         sys.exit(wait_for(folder))
+
+
+def _has_failed(run: Path) -> bool:
+    return any(status.state in ("failed", "diverged") for status in job_statuses(run))

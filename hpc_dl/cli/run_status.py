@@ -32,6 +32,7 @@ from hpc_dl.health.records import FOLDER as HEALTH
 from hpc_dl.health.restarts import read_restarts
 from hpc_dl.launch.elastic.size_changes import read_size_changes
 from hpc_dl.launch.restarts.ending import FAILED, FINISHED, STOPPED, Ending
+from hpc_dl.launch.restarts.policy import UNDECLARED
 from hpc_dl.launch.slurm import arrays, jobs, record
 from hpc_dl.launch.slurm.jobs import KILLED_STATES, SlurmJob, duration, explain_reason
 from hpc_dl.observe import divergence
@@ -146,7 +147,7 @@ def _job_status(run: Path, array: bool, job: SlurmJob, earlier: Collection[str] 
             message = "; ".join(filter(None, (message, describe_hang(folder, hang))))
         if job.state in KILLED_STATES:
             message = f"{KILLED_STATES[job.state]}; {resume}"
-        elif state == STOPPED and "hpc-dl resume" not in message:
+        elif state == STOPPED and not ("hpc-dl resume" in message or UNDECLARED in message):
             message = f"{message}; {resume}"
         # The last error in the log is usually a consequence of the first, or of a stop.
         if ending is None or ending.rank is None:

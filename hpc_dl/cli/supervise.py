@@ -6,7 +6,7 @@ from pathlib import Path
 
 import click
 
-from hpc_dl.cli.options import as_horovod_option, step_timeout_option
+from hpc_dl.cli.options import as_horovod_option, resumes_option, step_timeout_option
 from hpc_dl.cluster.launcher_env import AS_HOROVOD, HANG_TIMEOUT, RUN_DIR, STEP_TIMEOUT
 from hpc_dl.errors import OptionError
 from hpc_dl.health.settings import DEFAULT_HANG_TIMEOUT, check_timeout
@@ -34,6 +34,7 @@ from hpc_dl.launch.slurm.supervised_run import supervise
     help="Restart a job that has made no progress for this long. With 0, hangs are only diagnosed.",
 )
 @step_timeout_option
+@resumes_option
 @click.option(
     "--restarts",
     type=click.IntRange(min=0),
@@ -60,12 +61,15 @@ def command(
     spare_nodes: int,
     as_horovod: bool,
     step_timeout: float = 0.0,
+    resumes: bool = False,
 ) -> None:
     """Run the training of your own batch script, and restart it when it is interrupted.
 
     Put `hpc-dl supervise` before the script's srun, mpirun or torchrun command. The job then saves
     before its time limit and is requeued, as it is after a node failure. It restarts after a hang
     or a device error. `status`, `logs`, `cancel` and `report` take its ID.
+
+    A script with its own save and load code needs --resumes for that.
 
     A rank is the process that calls hvd.init() or init_process_group(), whatever shells,
     containers or launchers lie in between. If COMMAND is only a script with its arguments, srun
@@ -78,6 +82,7 @@ def command(
     \b
     Examples:
       hpc-dl supervise srun python train.py --epochs 90
+      hpc-dl supervise --resumes srun python train_ddp.py
       hpc-dl supervise --hang-timeout 600 mpirun python train.py
       hpc-dl supervise srun torchrun --nnodes 2 ... train.py
       hpc-dl supervise srun apptainer exec --nv train.sif python3 train.py
@@ -99,6 +104,6 @@ def command(
     # A warning that arrives from now on waits for the supervisor, which replaces this process.
     blocked = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
     try:
-        supervise(words, run_dir, restarts, environ, spare_nodes)
+        supervise(words, run_dir, restarts, environ, spare_nodes, resumes)
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, blocked)

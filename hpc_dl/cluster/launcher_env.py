@@ -50,7 +50,7 @@ DEADLINE = "HPC_DL_DEADLINE"
 HANG_TIMEOUT = "HPC_DL_HANG_TIMEOUT"
 #: Seconds without a step, batch or collective after which a job is ended; ``--step-timeout``.
 STEP_TIMEOUT = "HPC_DL_STEP_TIMEOUT"
-#: ``1`` lets a script overwrite checkpoints that it has not loaded.
+#: ``1`` lets a Checkpointer replace checkpoints that it has not restored.
 ALLOW_OVERWRITE = "HPC_DL_ALLOW_OVERWRITE"
 #: ``1`` makes ``import horovod`` give this package's adapters; set by ``--as-horovod``.
 AS_HOROVOD = "HPC_DL_AS_HOROVOD"

@@ -22,7 +22,6 @@ class FileEvent(NamedTuple):
     """The absolute source of a rename."""
     is_checkpoint: bool = False
     """Whether the operation is part of a known function that saves or loads checkpoints."""
-    truncates: bool = False
 
 
 class _ThreadState(threading.local):
@@ -35,15 +34,12 @@ _file_callbacks: list[Callable[[FileEvent], None]] = []
 os.register_at_fork(after_in_child=_file_callbacks.clear)
 
 
-def subscribe(callback: Callable[[FileEvent], None], audits: bool = True) -> None:
+def subscribe(callback: Callable[[FileEvent], None]) -> None:
     """Call ``callback`` before each file operation of this process, on the thread that does it.
 
-    Args:
-        callback: Its own operations are left out. An exception from it prevents the operation.
-        audits: Whether it needs the operations of Python code, beside those passed to `report`.
+    Its own operations are left out, and an exception from it prevents the operation.
     """
-    if audits:
-        _add_audit_hook()
+    _add_audit_hook()
     _file_callbacks.append(callback)
 
 
@@ -78,7 +74,7 @@ def _audit(event: str, arguments: tuple[Any, ...], audited: frozenset[str] = _AU
             if not path.endswith(".py"):
                 report("read", path)
         elif not os.path.isdir(path):  # tempfile passes its directory to open().
-            report("write", path, truncates=bool(arguments[2] & os.O_TRUNC))
+            report("write", path)
 
 
 def _relative_to(path: str | bytes | os.PathLike[str], descriptor: int) -> str:
@@ -89,7 +85,7 @@ def _relative_to(path: str | bytes | os.PathLike[str], descriptor: int) -> str:
     return os.fsdecode(path)
 
 
-def report(action: Action, path: str, source: str = "", truncates: bool = False) -> None:
+def report(action: Action, path: str, source: str = "") -> None:
     """Pass a file operation to the callbacks."""
     if not _file_callbacks or thread.in_callback or "__pycache__/" in path:
         return
@@ -101,6 +97,6 @@ def report(action: Action, path: str, source: str = "", truncates: bool = False)
     thread.in_callback = True
     try:
         for callback in _file_callbacks:
-            callback(FileEvent(action, path, source, thread.in_checkpoint, truncates))
+            callback(FileEvent(action, path, source, thread.in_checkpoint))
     finally:
         thread.in_callback = False

@@ -119,6 +119,7 @@ class Accountant:
         if self._position()[0] is not None:  # A new rank warms up before it is admitted.
             self._totals, self._samples = _read_clock(), clock.samples
             self._first_step, self.script.is_starting = now, False
+            instrumentation.note_training()
             self._wake.set()
 
     def _position(self) -> tuple[int | None, int]:

@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from functools import partial
 
 from hpc_dl.cluster.launcher_env import SAVE_SIGNAL
+from hpc_dl.health.instrumentation import note_training
 from hpc_dl.launch.processes import die_with_parent
 from hpc_dl.launch.protocol import ExitWithMessage
 
@@ -30,6 +31,7 @@ def main(command: Sequence[str]) -> None:
 
     for number in (*_FORWARDED, SAVE_SIGNAL):
         signal.signal(number, forward)
+    note_training()  # No hook observes the program.
     try:
         child = subprocess.Popen(
             command,

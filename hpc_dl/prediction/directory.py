@@ -7,7 +7,6 @@ import json
 import logging
 import os
 import re
-import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -31,16 +30,15 @@ from hpc_dl.checkpoint.storage.lock import Lock
 from hpc_dl.cluster.launcher_env import real_path, scheduled_job
 from hpc_dl.core.file_events import unwatched_files
 from hpc_dl.core.files import PART, sync_folder
-from hpc_dl.core.json_lines import append_line, parse_object
+from hpc_dl.core.json_lines import parse_object
 from hpc_dl.errors import CheckpointError, OptionError
 from hpc_dl.prediction import journal, tables
 from hpc_dl.prediction.batches import Indexed
 from hpc_dl.prediction.journal import Piece
 from hpc_dl.prediction.outputs import Outputs, name_of
 from hpc_dl.prediction.team import Team
-from hpc_dl.runs import admission, experiment
-from hpc_dl.runs.identity import run_directory
-from hpc_dl.runs.run_files import PREDICTED, SAVES
+from hpc_dl.runs import admission, experiment, resuming
+from hpc_dl.runs.run_files import RESUMES, SAVED
 
 log = logging.getLogger("hpc_dl")
 
@@ -107,6 +105,8 @@ class Directory:
         """
         self._team = team
         self._found = team.on_first("open", self._inspect)
+        if team.rank == 0:
+            resuming.report(RESUMES)
         self.seed: int = self._found.manifest.get("seed", seed)
         self._start: int = self._found.manifest.get("starts", 0) + 1
         self.writer = journal.JournalWriter(self._work, self._start)
@@ -277,11 +277,7 @@ class Directory:
         if self._team.rank or self._has_noted_progress:
             return
         self._has_noted_progress = True
-        if (run := run_directory(os.environ)) is not None:
-            line = json.dumps({"event": PREDICTED, "text": str(self.path), "time": time.time()})
-            with suppress(OSError):
-                run.mkdir(parents=True, exist_ok=True)
-                append_line(run / SAVES, line)
+        resuming.report(SAVED)
 
     # --- completion -------------------------------------------------------------------
 

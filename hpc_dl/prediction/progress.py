@@ -4,7 +4,6 @@ import os
 import time
 from contextlib import suppress
 
-from hpc_dl.core.file_events import unwatched_files
 from hpc_dl.observe.heartbeat import RunPositionWriter
 from hpc_dl.runs.identity import run_directory
 
@@ -30,7 +29,7 @@ class PredictionProgress:
 
             self._display = StepProgress(make_console())
         if records and batches and (run := run_directory(os.environ)) is not None:
-            with suppress(OSError), unwatched_files():
+            with suppress(OSError):
                 run.mkdir(parents=True, exist_ok=True)
             self._position = RunPositionWriter(run, 1, batches)
 

@@ -14,14 +14,14 @@ SUPERVISED_START = "HPC_DL_SUPERVISED_START"
 ENDING = "end.json"
 #: The restarts so far.
 RESTARTS = "restarts.jsonl"
-#: The checkpoints that rank 0 has saved.
+#: What rank 0 reports through `hpc_dl.runs.resuming`, in the events below.
 SAVES = "saves.jsonl"
-#: The event in that file by which a start reports that ``predict`` has stored batches.
-PREDICTED = "predicted"
-#: The event for a file that a restart has replaced, without reading any of an earlier start.
-REWROTE = "rewrote"
-#: The event for a file of the previous start that a restart has read.
-REREAD = "reread"
+#: The script has begun to train.
+TRAINED = "trained"
+#: It has a `Checkpointer`, or something else of ours that continues after a restart.
+RESUMES = "resumes"
+#: It has saved a checkpoint, or stored predictions.
+SAVED = "saved"
 #: The monitor's records of hangs, and of the last out-of-memory kill.
 HANGS = "health/hangs.jsonl"
 OOM_KILL = "health/out-of-memory.json"
@@ -39,9 +39,11 @@ EXCLUDED = "excluded"
 SLOW = "slow"
 #: The nodes of a start that the supervisor has not judged yet.
 NODES = "nodes"
-#: Has a line for each of the last starts in a row that have made no progress: its job, its
-#: requeue count, and the Unix time at which it began.
+#: Has a line for each of the last starts in a row that have made no progress.
 UNSAVED = "unsaved"
+#: What the starts of a job have shown, as lines of its ID and `TRAINED`, `RESUMES`, or the size of
+#: `SAVES` when a start began.
+FINDINGS = "findings"
 #: The record of the current start; see `hpc_dl.runs.start_record`.
 RECORD = "ranks"
 #: Has an entry for each start of a job that has supervised a command in the run directory.

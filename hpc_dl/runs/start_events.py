@@ -35,9 +35,8 @@ LEFT = "left"
 #: has killed a hung job, or seen the kernel kill a process for lack of memory.
 HUNG = "hung"
 OOM_KILLED = "oom-killed"
-#: The script has started over. It was stopped before it could overwrite a checkpoint, or went on.
+#: The job must not start again, as after a divergence.
 REFUSED = "refused"
-FROM_SCRATCH = "from scratch"
 
 
 class Event(NamedTuple):
@@ -47,7 +46,8 @@ class Event(NamedTuple):
         kind: What has happened, such as `BEGAN`.
         by: The reporter, such as `WORKER`.
         why: For `BEGAN`, ``srun`` if srun vouches for the exit code, or ``relaunched`` after a
-            restart by torchrun. For `SAVED`, ``time`` if the time limit was near. For `CRASHED`,
+            restart by torchrun. For `ASKED`, ``relay`` if the handler only passes the request on.
+            For `SAVED`, ``time`` if the time limit was near. For `CRASHED`,
             ``stopped`` if the script had received a stop signal, or ``idle`` if the process may be
             a server beside the training. For `ENDED`, one of ``finished``, ``saved``, ``stopped``,
             ``unobserved`` (finished, unless it has missed a signal), and the job script's

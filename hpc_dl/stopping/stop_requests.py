@@ -141,6 +141,7 @@ class StopRequests:
         self._margin = SIGNAL_TIMEOUT if may_be_signaled else WAKE_SECONDS
         job = os.environ.get("SLURM_JOB_ID", "")
         self._address = f"\0hpc-dl-stop-{job}-{zlib.crc32(os.fsencode(path))}"
+        self._speaks_for_job = False
         self._link: socket.socket | None = None
         self._received: dict[int, float] = {}
         """The Unix time at which each signal was last noticed."""
@@ -157,6 +158,7 @@ class StopRequests:
         Args:
             speaks_for_job: Whether to record whether the script has a handler.
         """
+        self._speaks_for_job = speaks_for_job
         known = self._wait({})
         while not (requests := _due(known)):
             time.sleep(POLL_INTERVAL)
@@ -168,19 +170,21 @@ class StopRequests:
         noticed = self._read_signals().get(signal.SIGUSR1, -math.inf)
         has_arrived = noticed > min(requests.values()) - SIGNAL_TIMEOUT
         if speaks_for_job:
-            self._note_handler()
+            handler = signal.getsignal(signal.SIGUSR1)
+            self._note_handler(callable(handler) and not isinstance(handler, DeferredSignal))
         if has_handler(os.getpid(), signal.SIGUSR1) and not has_arrived:
             delivered.update(requests)
             os.kill(os.getpid(), signal.SIGUSR1)
 
-    def _note_handler(self) -> None:
+    def _note_handler(self, is_handled: bool) -> None:
         """Tell the supervisor and ``hpc-dl cancel`` whether a save is to be expected."""
         folder = self._path.parent
         by = RANK if self._is_attached else WORKER
         # A wrapper may have taken the request for its rank, or a launcher leave it to its ranks.
         by_others = (ASKED, "") if self._is_attached else (BEGAN, RANK)
-        if not isinstance(signal.getsignal(signal.SIGUSR1), DeferredSignal):
-            start_record.note(folder, Event(ASKED, by))
+        if is_handled:
+            is_shell = SHELL_IGNORES in os.environ and not self._is_attached
+            start_record.note(folder, Event(ASKED, by, "relay" if is_shell else ""))
         elif not start_record.has(folder, *by_others):
             start_record.note(folder, Event(UNHANDLED, by))
 
@@ -241,6 +245,8 @@ class StopRequests:
         # Slurm sends it to all ranks, and native code may handle it.
         if signal.SIGTERM in requests:
             received.add(signal.SIGTERM)
+        if self._speaks_for_job and signal.SIGUSR1 in received - intercepted:
+            self._note_handler(is_handled=True)  # Slurm's own signal may have come before ours.
         return bool((received & {signal.SIGUSR1, signal.SIGTERM}) - intercepted)
 
     def has_requests(self) -> bool:

@@ -5,8 +5,7 @@ the batch script and it: a shell, a container, torchrun or ``mp.spawn``. From th
 what the worker module gives the scripts that it runs itself.
 
 One start of a job may run several *trainings*: the stages of a shell script, or the attempts of
-``torchrun --max-restarts``. Only the first is checked for starting over, and the last one decides
-how the start has ended.
+``torchrun --max-restarts``. The last one decides how the start has ended.
 
 ``import torch`` loads this module in such a job, so most imports wait until a process attaches.
 """
@@ -14,7 +13,6 @@ how the start has ended.
 import atexit
 import faulthandler
 import functools
-import itertools
 import os
 import signal
 import sys
@@ -28,15 +26,12 @@ from typing import TYPE_CHECKING, Any
 
 from hpc_dl.cluster.launcher_env import (
     ATTACH,
-    STARTED_BEFORE,
     SUPERVISED_JOB,
-    SUPERVISOR,
     WORKER_PROCESS,
     RankPlacement,
     find_place,
 )
 from hpc_dl.core import patches
-from hpc_dl.core.file_events import FileEvent
 from hpc_dl.core.patching import patch
 from hpc_dl.health import instrumentation
 from hpc_dl.launch.rank import lightning
@@ -44,44 +39,17 @@ from hpc_dl.launch.rank import lightning
 if TYPE_CHECKING:
     from hpc_dl.launch.rank.outcome import AttachedRecord
 
-#: The newest checkpoint that this process or an ancestor has loaded before it became a rank.
-_LOADED = "HPC_DL_LOADED_CHECKPOINT"
-#: A dataset may load a file for each sample, so only this many are looked at.
-_MAX_LOADS = 1000
-
-_loads = itertools.count()
 #: The process that has attached itself. A forked child inherits the value.
 _attached = 0
 
 
 @functools.cache
 def prepare() -> None:
-    """Watch for the call with which this process becomes a rank, and for what it loads before."""
+    """Watch for the call with which this process becomes a rank, and for its training."""
     _attach_with_process_group.install()
     lightning.check_lightnings_checkpoints()  # `fit` chooses one before it creates the group.
-    if STARTED_BEFORE in os.environ:
-        instrumentation.watch_loads(_note_load)
-        if find_place().rank == 0:  # Only this rank is guarded, and may read the run's records.
-            from hpc_dl.launch.rank import resume_guard
-
-            resume_guard.watch_for_resume(os.environ, _note_checkpoint)
-
-
-def _note_load(event: FileEvent) -> None:
-    if event.action == "read" and event.is_checkpoint and next(_loads) < _MAX_LOADS:
-        _note_checkpoint(event.path)
-
-
-def _note_checkpoint(path: str) -> None:
-    if ATTACH in os.environ:
-        os.environ[_LOADED] = max(path, os.environ.get(_LOADED, ""), key=_modified)
-
-
-def _modified(path: str) -> float:
-    try:
-        return os.stat(path).st_mtime
-    except OSError:
-        return 0.0
+    if find_place().rank == 0:  # A script on a single GPU trains without becoming a rank.
+        instrumentation.watch_steps()
 
 
 @patch(
@@ -142,7 +110,7 @@ def attach(place: RankPlacement, may_serve: bool = False) -> None:
 
 def _set_up(path: Path, place: RankPlacement, may_serve: bool) -> None:
     from hpc_dl.health.start import attach_to_monitor
-    from hpc_dl.launch.rank import outcome, resume_guard
+    from hpc_dl.launch.rank import outcome, staged_writes
     from hpc_dl.stopping.stop_requests import SHELL_IGNORES
 
     if SHELL_IGNORES in os.environ and signal.getsignal(signal.SIGUSR1) is signal.SIG_IGN:
@@ -151,20 +119,20 @@ def _set_up(path: Path, place: RankPlacement, may_serve: bool) -> None:
         with suppress(OSError, RuntimeError):
             faulthandler.enable(2)
     record = outcome.AttachedRecord(path, os.environ, place)
-    is_first = record.begin_training()
+    record.begin_training()
     attach_to_monitor(place, os.environ, may_serve)
     instrumentation.prevent_ddp_deadlock()
     lightning.save_lightning_on_request()
     if place.rank == 0:
-        is_submitted = SUPERVISOR in os.environ
-        resume_guard.install(os.environ, is_submitted, is_first, os.environ.get(_LOADED, ""))
+        instrumentation.watch_training()
+        if "HPC_DL_STAGING" in os.environ:
+            staged_writes.install(os.environ)
     _report_ending(record, place, may_serve)
 
 
 def _report_ending(record: "AttachedRecord", place: RankPlacement, may_serve: bool) -> None:
     """Tell the record how the script ends, which no runner of ours is there to see."""
     from hpc_dl.launch.protocol import ExitReport
-    from hpc_dl.launch.rank import resume_guard
     from hpc_dl.launch.rank.script import exit_code
     from hpc_dl.launch.worker import describe_error
 
@@ -177,8 +145,7 @@ def _report_ending(record: "AttachedRecord", place: RankPlacement, may_serve: bo
         if os.getpid() == process and not has_ended:
             has_ended = True
             is_idle = may_serve and not instrumentation.observed.steps
-            if record.end_training(report, is_idle) and place.rank == 0:
-                resume_guard.note_finished_training(os.environ)
+            record.end_training(report, is_idle)
 
     def on_error(
         kind: type[BaseException], error: BaseException, trace: TracebackType | None

@@ -18,6 +18,8 @@ from typing import Any, NoReturn
 from hpc_dl.cluster.launcher_env import STARTED_BEFORE, real_path
 from hpc_dl.core.patching import patch
 from hpc_dl.errors import Interrupted
+from hpc_dl.runs import resuming
+from hpc_dl.runs.run_files import RESUMES
 from hpc_dl.stopping import stop_requests
 
 _PACKAGES = ("lightning.pytorch", "pytorch_lightning")
@@ -115,6 +117,8 @@ def _keep_runs_apart(kind: Any) -> None:
             path = Path(connector._ckpt_path)
             is_fit = trainer.state.fn == "fit"
             checkpoints.check(path, connector._loaded_checkpoint, is_fit, trainer.is_global_zero)
+            if is_fit and trainer.is_global_zero and checkpoints.is_for_requeue(str(path)):
+                resuming.report(RESUMES)
 
     def hpc_resume_path(connector: Any) -> Any:
         if (folder := _local_root(connector.trainer)) is None:

@@ -1,38 +1,40 @@
-"""Collect the events of a start, and find out whether it has made progress."""
+"""Collect the events of a start, and what its script has reported about resuming."""
 
 import os
-import re
 import time
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Container, List, Mapping, Optional
+from typing import Any, List, Mapping, NamedTuple, Optional
 
 from hpc_dl.launch.restarts.files import file_size, modified, read_lines, read_text
 from hpc_dl.runs import start_events, start_record
 from hpc_dl.runs.old_marks import read_marks
-from hpc_dl.runs.run_files import (
-    HANGS,
-    OOM_KILL,
-    OUTCOME,
-    PREDICTED,
-    RECORD,
-    REREAD,
-    REWROTE,
-    SAVES,
-)
-from hpc_dl.runs.start_events import FROM_SCRATCH, MONITOR, REFUSED, WORKER, Event
+from hpc_dl.runs.run_files import HANGS, OOM_KILL, OUTCOME, RECORD, RESUMES, SAVED, SAVES, TRAINED
+from hpc_dl.runs.start_events import MONITOR, Event
 
 #: Seconds before the end of a job within which an out-of-memory kill may be its cause.
 OOM_SECONDS = 300.0
-#: Seconds for which `has_saved` searches.
-SEARCH_SECONDS = 5.0
-#: New files that do not count as a save: logs, figures, and files that a `Checkpointer` writes
-#: before the manifest. No run resumes from a named checkpoint either.
-_NO_SAVE = re.compile(
-    r".*/_named/[^/]+/step-\d[^/]*/[^/]*|"
-    r"(?!.*/manifest\.json$).*/((step-|lock\.)\d[^/]*/.*|room|log|events\.out\.[^/]*"
-    r"|[^/]*\.(csv|err|jsonl?|log|out|pdf|png|pyc?|sbatch|toml|txt|ya?ml))"
-)
+
+
+class Reports(NamedTuple):
+    """What the script has reported in one start, through `hpc_dl.runs.resuming`."""
+
+    has_trained: bool = False
+    resumes: bool = False
+    has_saved: bool = False
+
+    @property
+    def has_progress(self) -> bool:
+        """Whether a script that resumes has got further. Its own save code may go unobserved."""
+        return self.has_saved or (self.has_trained and not self.resumes)
+
+
+def read_reports(run: str, offset: int) -> Reports:
+    """Return the reports that follow an offset in a run's `SAVES`."""
+    with suppress(OSError):  # An NFS client caches the absence of a file until then.
+        os.listdir(run)
+    events = [entry.get("event") for entry in read_lines(os.path.join(run, SAVES), offset)]
+    return Reports(TRAINED in events, RESUMES in events, SAVED in events)
 
 
 def read_record(run: str, with_left: bool = False) -> List[Event]:
@@ -77,8 +79,7 @@ class Evidence:
         self._hangs_offset = file_size(self._hangs)
         self._oom_kill = os.path.join(run, OOM_KILL)
         self._earlier_kill = modified(self._oom_kill)
-        self._saves = os.path.join(run, SAVES)
-        self._saves_offset = file_size(self._saves)
+        self.saves_offset = file_size(os.path.join(run, SAVES))
 
     def hangs(self, sent: Optional[Mapping[str, Any]] = None) -> List[Event]:
         """Return the hangs for which the monitor has ended the job.
@@ -93,73 +94,14 @@ class Evidence:
                     events.append(hang_event(entry))
         return events
 
-    def events(self) -> List[Event]:
-        """Return the resume guard's findings, and a recent out-of-memory kill."""
-        kinds = (FROM_SCRATCH, REFUSED)
-        events = [Event(kind, WORKER, text=text) for kind in kinds for text in self._texts(kind)]
+    def oom_kills(self) -> List[Event]:
+        """Return a recent out-of-memory kill, if there was one."""
         at = modified(self._oom_kill)
-        if at != self._earlier_kill and at / 1e9 >= time.time() - OOM_SECONDS:
-            texts = [str(entry.get("message", "")) for entry in read_lines(self._oom_kill)]
-            events += [Event(start_events.OOM_KILLED, MONITOR, text=text) for text in texts if text]
-        return events
+        if at == self._earlier_kill or at / 1e9 < time.time() - OOM_SECONDS:
+            return []
+        texts = [str(entry.get("message", "")) for entry in read_lines(self._oom_kill)]
+        return [Event(start_events.OOM_KILLED, MONITOR, text=text) for text in texts if text]
 
-    def has_progress(self, since: int) -> Optional[bool]:
-        """Return whether a restart would get further than this start, or None if that is unknown.
-
-        Args:
-            since: The start of the job, as a modification time in nanoseconds.
-        """
-        if self._texts(FROM_SCRATCH):
-            return False
-        if self._texts("saved") or self._texts(PREDICTED):
-            return True
-        return has_saved(self._run, since, set(self._texts(REWROTE)))
-
-    def has_resumed(self) -> bool:
-        """Return whether this start has read a file of the previous one, and not started over."""
-        return bool(self._texts(REREAD)) and not self._texts(FROM_SCRATCH)
-
-    def _texts(self, kind: str) -> List[str]:
-        entries = read_lines(self._saves, self._saves_offset)
-        return [str(entry.get("text")) for entry in entries if entry.get("event") == kind]
-
-
-def may_be_save(path: str) -> bool:
-    """Return whether a file may hold training state, unlike a log or a figure."""
-    return not _NO_SAVE.fullmatch(path)
-
-
-def has_saved(run: str, since: int, outputs: Container[str] = ()) -> Optional[bool]:
-    """Return whether the run or working directory has a new file that may hold training state.
-
-    No rank sees the writes of native libraries such as HDF5, or those of other processes. The
-    result is None if the search runs out of time, as it may beside a large dataset.
-
-    Args:
-        run: The run directory.
-        since: The start of the job, as a modification time in nanoseconds.
-        outputs: The real paths of files that are known to hold no such state.
-    """
-    end = time.monotonic() + SEARCH_SECONDS
-    logs = {os.path.realpath(f"/proc/self/fd/{number}") for number in (1, 2)}
-    for top in (run, os.getcwd()):
-        for folder, folders, files in os.walk(top):
-            if "submit.json" in files and folder != run:  # another run
-                folders.clear()
-                continue
-            folders[:] = [x for x in folders if x[0] != "." and x not in ("slurm", "health")]
-            for name in files:
-                path = os.path.join(folder, name)
-                is_new = may_be_save(path) and path not in logs and modified(path) > since
-                if is_new and os.path.realpath(path) not in outputs:
-                    return True
-                if time.monotonic() > end:
-                    break
-            if time.monotonic() > end:
-                return None
-            # Newest first, so that the job's outputs come before its dataset. Sorting a great many
-            # directories would itself exceed the time.
-            if len(folders) <= 1000:
-                times = {name: modified(os.path.join(folder, name)) for name in folders}
-                folders.sort(key=times.__getitem__, reverse=True)
-    return False
+    def reports(self) -> Reports:
+        """Return what the script has reported so far."""
+        return read_reports(self._run, self.saves_offset)

@@ -32,7 +32,6 @@ from hpc_dl.launch.restarts.ending import (
     RECOVERABLE,
     SIGNAL,
     STOPPED,
-    TIME_LIMIT,
     Ending,
 )
 from hpc_dl.runs import start_events
@@ -53,7 +52,7 @@ class EndedStart(NamedTuple):
         request: `TIME_LIMIT`, `PREEMPTION`, `CANCEL` or `SIGNAL` if the job was asked to stop.
         is_signaled: Whether the supervisor has received a stop signal.
         is_ending: Whether Slurm is ending or preempting the job.
-        has_saved: Whether the start is known to have saved.
+        has_saved: Whether a restart would get further than this start.
         lost_nodes: The nodes that do not respond.
         may_lack_worker: Whether the command may run without our code, as in a container that lacks
             it. If nothing has begun, only the exit code then tells.
@@ -102,7 +101,6 @@ def classify(start: EndedStart) -> Verdict:
 
     verdict = _classify_unfinished(start, word, reason)
     ending = verdict.ending
-    from_scratch = select(start.events, start_events.FROM_SCRATCH)
     # Ranks that have missed the signal believe that they have run to the end.
     has_missed_signal = start.is_ending and any(x.why == "unobserved" for x in start.events)
     if ran_to_end(start.events) and not has_missed_signal:
@@ -114,10 +112,6 @@ def classify(start: EndedStart) -> Verdict:
     elif word == "finished" and ending.state == FAILED and ending.cause != NODE_FAILURE:
         # A restart would overwrite the final model, which rank 0 has saved.
         ending = ending._replace(is_final=True)
-    elif from_scratch and ending.cause in (TIME_LIMIT, SIGNAL):
-        # The next start would get no further than this one.
-        message = f"{ending.message}; not requeued, because {from_scratch[-1].text}"
-        ending = ending._replace(message=message, is_final=True)
     return verdict._replace(ending=ending)
 
 
@@ -154,6 +148,13 @@ def has_answered(events: Sequence[Event]) -> bool:
     is_asked = select(start_events.after_last(events, ENDED, RANK), start_events.ASKED)
     is_stopped = select(last_training(events), start_events.STOPPED)
     return bool(is_asked or is_stopped or start_events.final_saves(events))
+
+
+def has_taken_request(events: Sequence[Event]) -> bool:
+    """Return whether a script has handled SIGUSR1 or saved in order to stop, and so resumes."""
+    is_asked = any(event.why != "relay" for event in select(events, start_events.ASKED))
+    has_saved = any(event.why == "saved" for event in select(events, ENDED))
+    return is_asked or has_saved or bool(select(events, start_events.SAVED))
 
 
 def ran_to_end(events: Sequence[Event]) -> bool:

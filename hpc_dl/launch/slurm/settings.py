@@ -56,6 +56,7 @@ class Settings:
         launch_args: Extra options for the launcher.
         warn_seconds: Seconds before the time limit at which the job is told to save; 0 disables it.
         restarts: Maximum number of restarts after a save or a node failure.
+        resumes: The script loads its last checkpoint by itself, so the job may be restarted.
         after_errors: Also restart after an error, if the job has saved since its last start.
         preflight: Check the nodes before training.
         imports: Python modules that the preflight imports on every node.
@@ -152,6 +153,7 @@ class Settings:
     fabric: Fabric = ""
     gpu_vendor: GpuVendor = ""
     step_timeout: int = 0
+    resumes: bool = False
 
 
 class Appended(tuple[str, ...]):
