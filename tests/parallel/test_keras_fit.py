@@ -81,8 +81,8 @@ def several_ranks():
 @pytest.mark.parametrize(
     ("count", "global_batch"),
     [
-        (62, False),
-        pytest.param(47, None, marks=pytest.mark.slow),
+        pytest.param(62, False, marks=pytest.mark.slow),
+        (47, None),
         pytest.param(2, False, marks=pytest.mark.slow),
     ],
 )
