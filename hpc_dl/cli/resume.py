@@ -65,8 +65,8 @@ def command(
         raise DataError(problem)
     if is_launched(folder) and not is_task(folder):
         raise OptionError(
-            f"{run} was not started by `hpc-dl submit` or `supervise`, so there is no job to submit "
-            "again. To resume it, run the same command as before"
+            f"{run} was not started by `hpc-dl submit` or `supervise`, so there is no job to "
+            "submit again. To resume it, run the same command as before"
         )
     more = pop_sbatch_options(values)
     given = read_options(values, pairs, more, ())

@@ -26,14 +26,14 @@ from hpc_dl.core.files import replace_file
 from hpc_dl.core.json_lines import parse_lines, parse_object, read_tails
 from hpc_dl.core.processes import start_time
 from hpc_dl.core.text import abridged, plural
-from hpc_dl.errors import DataError, LaunchError, OptionError
+from hpc_dl.errors import DataError, HpcDlError, LaunchError, OptionError
 from hpc_dl.health import ledger
 from hpc_dl.health.records import FOLDER as HEALTH
 from hpc_dl.health.restarts import read_restarts
 from hpc_dl.launch.elastic.size_changes import read_size_changes
 from hpc_dl.launch.restarts.ending import FAILED, FINISHED, STOPPED, Ending
 from hpc_dl.launch.restarts.policy import UNDECLARED
-from hpc_dl.launch.slurm import arrays, jobs, record
+from hpc_dl.launch.slurm import arrays, jobs, record, relocation
 from hpc_dl.launch.slurm.jobs import KILLED_STATES, SlurmJob, duration, explain_reason
 from hpc_dl.observe import divergence
 from hpc_dl.observe.divergence import describe_divergence
@@ -94,6 +94,7 @@ def job_statuses(run: Path) -> list[JobStatus]:
     if record.outcome(run) == FINISHED:
         # Slurm may have forgotten the job.
         return [_job_status(run, False, SlurmJob(jobs.ids(submitted.jobs[-1:]), ""))]
+    original = relocation.original(run, submitted)
     found: list[SlurmJob] = []
     earlier: list[str] = []
     for number, one in enumerate(submitted.jobs):
@@ -101,6 +102,9 @@ def job_statuses(run: Path) -> list[JobStatus]:
         # A chain's current job is the first that has not ended.
         found = jobs.find(one) or [SlurmJob(jobs.ids([one]), "")]
         if not all(job.ended for job in found) and found[0].state:
+            if original is not None:  # The job works in the original, not here.
+                message = f"a copy of {original}; `{record.resume_command(run)}` continues it"
+                return [JobStatus(run, "", STOPPED, message, 0, progress(run, False), 1)]
             break
     if submitted.template == "array":
         found = _add_forgotten_tasks(run, jobs.ids(submitted.jobs[-1:]), found)
@@ -347,9 +351,10 @@ def find_runs(named: str) -> list[Path]:
         return [found[0]]
     tasks: dict[int, Path] = {}
     for run in known:
-        for job in record.read_summary(run).jobs:
+        submitted = record.read_summary(run)
+        for job in submitted.jobs:
             array, _, task = job.partition("_")
-            if array == named and task.isdecimal():
+            if array == named and task.isdecimal() and not relocation.original(run, submitted):
                 tasks.setdefault(int(task), run)
     if tasks:  # Tasks that continue each other share a run.
         return list(dict.fromkeys(tasks[task] for task in sorted(tasks)))
@@ -363,29 +368,38 @@ def _owner(named: str, known: Iterable[Path]) -> tuple[Path, str] | None:
     """Return the newest run that has a job with this ID, and the job as sbatch printed it.
 
     Raises:
-        OptionError: Jobs on several clusters have this ID.
+        OptionError: Jobs on several clusters have this ID, or only the copy of a run lists it.
         DataError: No readable run has the job, and some run's submission is corrupt.
     """
     given, where = jobs.split_cluster(named)
     number = given.partition("_")[0]
     found: dict[str, Path] = {}
-    damaged = None
+    problem: HpcDlError | None = None
     for run in known:
         try:
             submitted = record.read_summary(run)
         except DataError as error:  # Report this only if no other run has the job.
-            damaged = error
+            problem = error
             continue
-        for one in submitted.jobs:
-            if jobs.ids([one]) in (number, given) and where in ((), jobs.split_cluster(one)[1]):
-                found.setdefault(one, run)
+        own = [
+            one
+            for one in submitted.jobs
+            if jobs.ids([one]) in (number, given) and where in ((), jobs.split_cluster(one)[1])
+        ]
         # A supervised task also has a plain job ID. That of one task stands for the whole array.
         if submitted.settings.get("job_id") == named:
             last = submitted.jobs[-1]
             if not last.startswith(f"{named}_"):
-                found.setdefault(last, run)
-    if damaged is not None and not found:
-        raise damaged
+                own.append(last)
+        if own and (original := relocation.original(run, submitted)):
+            problem = OptionError(
+                f"job {named} belongs to {original}, of which {run} is a copy; pass the directory "
+                "of the run that you mean"
+            )
+        else:
+            found = dict.fromkeys(own, run) | found
+    if problem is not None and not found:
+        raise problem
     if len(found) > 1:
         runs = ", ".join(map(str, found.values()))
         raise OptionError(

@@ -1,6 +1,6 @@
 """Identify the run that a process belongs to.
 
-A submitted run is identified by a random ID in its ``submit.json``, which survives a rename of its
+A run on Slurm is identified by the ID in its ``submit.json``, which survives a move of its
 directory. Other runs are identified by the path of their directory.
 """
 
@@ -20,6 +20,8 @@ CONTINUE_FROM = "HPC_DL_CONTINUE_FROM"
 SUBMIT = "submit.json"
 #: The template in the ``submit.json`` of a job that the user's own batch script has started.
 OWN_SCRIPT = "own script"
+#: The sbatch command of such a job, if it is known, which ``hpc-dl resume`` repeats.
+SBATCH = "slurm/sbatch.json"
 #: A file on the launcher's machine, in which the coordinator names the run directory that the
 #: script has chosen. It is set only if the launcher was given none.
 CHOSEN_RUN = "HPC_DL_CHOSEN_RUN_FILE"
@@ -97,6 +99,19 @@ def is_copy(run: Path, former: Path, identity: str) -> bool:
             return False
     found, record = _identify(former)
     return bool(record) and found == identity
+
+
+def shares_with_copy(path: Path, run: Path, former: Path, identity: str) -> bool:
+    """Return whether a run has a copy or an original in ``former`` that also uses ``path``.
+
+    It does not if the path was copied too, as part of the run's directory or of its project.
+    """
+    if is_inside(path, run) or not is_copy(run, former, identity):
+        return False
+    mine, theirs = (str(_identify(x)[1].get("folder") or os.sep) for x in (run, former))
+    counterpart = _real(os.path.join(theirs, os.path.relpath(_real(path), _real(mine))))
+    was_copied = is_inside(path, mine) or counterpart.exists()
+    return counterpart == _real(path) or not was_copied
 
 
 def named_path(argument: str) -> str:

@@ -23,6 +23,7 @@ from hpc_dl.core.programs import git
 from hpc_dl.errors import DataError, OptionError
 from hpc_dl.launch.restarts.ending import Ending, read_ending
 from hpc_dl.runs.identity import OWN_SCRIPT as OWN_SCRIPT
+from hpc_dl.runs.identity import SBATCH
 from hpc_dl.runs.identity import SUBMIT as SUBMIT
 from hpc_dl.runs.run_files import (
     EXCLUDED,
@@ -199,15 +200,13 @@ def describe_partial_copy(run: Path) -> str:
 def resume_command(run: Path) -> str:
     """Return the command that continues a run whose job has ended."""
     submitted = read_summary(run)
-    if submitted.template != OWN_SCRIPT:
+    if submitted.template != OWN_SCRIPT or os.path.exists(run / SBATCH):
         return f"hpc-dl resume {shlex.quote(str(run))}"
-    # `supervise` resolves a relative path after the batch script's `cd`.
-    if submitted.folder not in ("", os.getcwd()):
-        run = run.absolute()
     # The other tasks of an array have runs of their own.
     task = submitted.jobs[-1].partition("_")[2]
     array = f" --array={task}" if task else ""
-    return f"HPC_DL_RUN_DIR={shlex.quote(str(run))} sbatch{array} SCRIPT"
+    # `supervise` would resolve a relative path after the batch script's `cd`.
+    return f"HPC_DL_RUN_DIR={shlex.quote(str(run.absolute()))} sbatch{array} SCRIPT ARGUMENTS"
 
 
 class HistoryEvent(NamedTuple):

@@ -54,7 +54,8 @@ class RunChanges:
     def __exit__(
         self, kind: object, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        for path, earlier in self._replaced.items():
+        # A directory may have been replaced after some of its files.
+        for path, earlier in reversed(self._replaced.items()):
             shutil.rmtree(path, ignore_errors=True)
             with suppress(OSError):
                 path.unlink()

@@ -274,7 +274,7 @@ def submit(submission: Submission) -> Record:
     environ = submit_environment("", os.environ)
     with RunChanges(run) as changes:
         if earlier is not None:
-            identity = _take_over(run, earlier, changes).run_id
+            identity = take_over(run, earlier, changes).run_id
             storage.retire(run)
         # With a history, the ranks would continue the earlier run.
         changes.remove("slurm/history", ENDING, summary_of(ENDING), GROW_SCRIPT, record.ENVIRONMENT)
@@ -287,54 +287,62 @@ def submit(submission: Submission) -> Record:
 
 def resume(
     run: Path,
-    arguments: Sequence[str] = (),
-    given: Mapping[str, Any] | None = None,
-    update_code: bool = False,
-    warn: Callable[[str], object] = lambda text: None,
+    arguments: Sequence[str],
+    given: Mapping[str, Any],
+    code: str | None,
+    warn: Callable[[str], object],
+    has_failed: Callable[[], bool],
 ) -> Record:
     """Resubmit what remains of a run with its variables, excluding the nodes that have failed.
 
-    A run whose directory was renamed or copied continues in ``run``.
+    The run continues where it is now; see `relocation`.
 
     Args:
         run: The run directory.
         arguments: Arguments to append to the script's. With them, a finished run continues too.
         given: Settings that replace the run's.
-        update_code: Whether to take a new snapshot. If it differs, a finished run continues too.
+        code: ``current`` takes a new snapshot, and if that differs, a finished run continues too.
+            ``submitted`` keeps the snapshot, as None does unless the run has failed.
         warn: Receives each warning.
+        has_failed: Tells whether the run's last job has failed.
 
     Raises:
         OptionError: The run is in use, has finished, or was never submitted.
         LaunchError: Slurm does not answer.
     """
     saved = record.read(run)
-    if saved.template == record.OWN_SCRIPT:
-        raise OptionError(
-            f"{run} was started by your own batch script; to continue it, submit that script with "
-            f"the same arguments, as in `{record.resume_command(run)}`"
-        )
-    # New code alone does not repeat the finished tasks of a sweep.
-    has_new_code = update_code and saved.template != "array" and storage.describe_changes(run)
-    continues = bool(arguments or has_new_code)
-    if record.outcome(run) == FINISHED and not continues:
-        raise _finished_error(run)
-    stored, former = variables.read(run), relocation.former_place(run, saved)
+    stored = variables.read(run)
+    if record.outcome(run) == FINISHED and not (arguments or code == "current" or has_failed()):
+        raise finished_error(run)
     with RunChanges(run) as changes:
-        saved = _take_over(run, saved, changes)
-        if former is not None:
-            move = relocation.Move(former, run, saved.folder, warn)
-            saved, stored = move.record(saved), move.values(stored)
-            if stored is not None:
-                variables.write(changes.replace(variables.FILE), stored)
+        saved = take_over(run, saved, changes)
         has_snapshot = (run / storage.FOLDER).exists()
+        drops_snapshot = given.get("snapshot") is False
+        if move := relocation.find_move(run, saved):
+            saved, stored = relocate(move, run, saved, stored, changes, warn)
+            if has_snapshot and not drops_snapshot:
+                storage.migrate(run, changes.replace, warn)
+                storage.relocate(run, changes.replace, move.path)
+        edits = storage.describe_changes(run)
+        is_undecided = bool(edits) and not code and "snapshot" not in given
+        # After a failure, an edit is as likely to be its fix as to belong to another experiment.
+        if is_undecided and has_failed():
+            raise OptionError(
+                f"the run has failed, and {edits}; pass --code current to run the files as they "
+                "are now, or --code submitted"
+            )
+        # New code alone does not repeat the finished tasks of a sweep.
+        continues = bool(arguments or (edits and code == "current" and saved.template != "array"))
+        if record.outcome(run) == FINISHED and not continues:
+            raise finished_error(run)
         is_lost = not has_snapshot and f"export {SNAPSHOT}=" in _read_script(run)
-        if update_code or (given or {}).get("snapshot") is False:
+        if code == "current" or drops_snapshot:
             storage.retire(run, warn)
         elif is_lost:
             remedy = manifest.remedy(str(run / storage.FOLDER))
             raise OptionError(f"the code snapshot of {run} is lost; {remedy}")
-        if update_code and (has_snapshot or is_lost):
-            with _in_folder(saved.folder):
+        if code == "current" and (has_snapshot or is_lost):
+            with chdir(saved.folder):
                 command, settings = [*saved.command, *arguments], merge(saved.settings)
                 chosen = _check_code(
                     command, saved.tasks, settings, wants_snapshot=True, resumed=True
@@ -344,10 +352,18 @@ def resume(
             _copy_supervisor(changes)
             for warning in chosen.warnings:
                 warn(warning)
-        if arguments or given or former:
-            if (given or {}).get("snapshot") is not False:
+        is_edited = saved.checksum not in (None, zlib.crc32(os.fsencode(_read_script(run))))
+        if move:
+            _check_shell_scripts(move, run, saved, is_edited)
+        if is_edited and (arguments or given):
+            raise OptionError(
+                f"{run / record.SCRIPT} was edited, and new options or arguments would replace "
+                "it; make this change in that file too, and run `hpc-dl resume` without them"
+            )
+        if not is_edited and (arguments or given or move):
+            if not drops_snapshot:
                 storage.migrate(run, changes.replace, warn)
-            revised = _revise(run, saved, arguments, given or {}, former)
+            revised = _revise(run, saved, arguments, given)
             short = warn_short_time(merge(revised.record.settings))
             for warning in filter(None, (*revised.warnings, short)):
                 warn(warning)
@@ -364,18 +380,72 @@ def resume(
             script = _remaining_script(run, changes)
         tasks = [path.parents[1] for path in run.glob("[0-9]*/slurm/history")]
         for folder in tasks if saved.template == "array" else [run]:
-            # The supervisor has nothing to do for a run or task that has finished.
             if continues or record.outcome(folder) != FINISHED:
-                names = (ENDING, summary_of(ENDING), f"slurm/{OUTCOME}")
-                changes.remove(*(folder.relative_to(run) / name for name in names))
-        # Earlier releases have recorded hostnames, and the site may have removed a node since.
-        cluster = jobs.split_cluster(saved.jobs[-1])[1] if saved.jobs else ()
-        failed = slurm_names(record.excluded_nodes(run), *cluster)
-        nodes = [*filter(None, [saved.settings["exclude"]]), *failed.values()]
-        options = [f"--exclude={','.join(nodes)}"] if nodes else []
+                reopen(folder.relative_to(run), changes)
+        options = exclusions(run, saved, saved.settings["exclude"])
         own = saved.settings.get("environment", ())
         environ = variables.restore(stored, submit_environment("", os.environ), own, warn)
+        if is_undecided:
+            warn(f"{edits}; the job runs the submitted code, unless resumed with --code current")
         return _queue(saved, run, changes, environ, *options, script=script)
+
+
+def relocate(
+    move: relocation.Move,
+    run: Path,
+    saved: Record,
+    stored: variables.Stored | None,
+    changes: RunChanges,
+    warn: Callable[[str], object],
+) -> tuple[Record, variables.Stored | None]:
+    """Return the record and the variables of a run in its new place, and store the variables."""
+    saved = move.record(saved, run)
+    warn(f"the run continues in its new place, so its paths now have {move.describe()}")
+    for folder in selection.editable_installs():
+        if (new := move.path(folder)) != folder:
+            warn(f"an editable install still leads to {folder}; install {new} instead")
+    if stored is not None:
+        stored = move.values(stored)
+        variables.write(changes.replace(variables.FILE), stored)
+    return saved, stored
+
+
+def _check_shell_scripts(move: relocation.Move, run: Path, saved: Record, is_edited: bool) -> None:
+    """Refuse a moved run if a script that the user has written or edited names its former place."""
+    if is_edited:
+        text = _read_script(run)
+        again = f"hpc-dl resume {shlex.quote(str(run))}"
+        move.check([record.directory_in(text)], str(run / record.SCRIPT), again)
+        move.check_script(text, str(run / record.SCRIPT), again)
+    if saved.settings.get("shell_per"):
+        path = os.path.realpath(os.path.join(saved.folder, saved.command[0]))
+        content = manifest.read(f"{run / storage.FOLDER / manifest.FILES}{path}")
+        text = os.fsdecode(content or manifest.read(path) or b"")
+        move.check_script(text, path, with_current_code(run))
+
+
+def with_current_code(run: Path) -> str:
+    """Return the command that resumes a run after an edit."""
+    return f"hpc-dl resume {shlex.quote(str(run))} --code current"
+
+
+def reopen(folder: Path, changes: RunChanges) -> None:
+    """Remove the ending of a run or task, for which the supervisor would have nothing to do.
+
+    Args:
+        folder: Its directory, relative to the run.
+        changes: The changes of the run.
+    """
+    changes.remove(*(folder / name for name in (ENDING, summary_of(ENDING), f"slurm/{OUTCOME}")))
+
+
+def exclusions(run: Path, saved: Record, excluded: str) -> list[str]:
+    """Return the option of sbatch that avoids the nodes which have failed, and ``excluded``."""
+    # Earlier releases have recorded hostnames, and the site may have removed a node since.
+    cluster = jobs.split_cluster(saved.jobs[-1])[1] if saved.jobs else ()
+    failed = slurm_names(record.excluded_nodes(run), *cluster)
+    nodes = [*filter(None, [excluded]), *failed.values()]
+    return [f"--exclude={','.join(nodes)}"] if nodes else []
 
 
 def _check_dependency(run: Path, saved: Record) -> None:
@@ -399,7 +469,8 @@ def _check_dependency(run: Path, saved: Record) -> None:
                 )
 
 
-def _finished_error(run: Path) -> OptionError:
+def finished_error(run: Path) -> OptionError:
+    """Return the error for resuming a run that has nothing left to do."""
     return OptionError(
         f"the run in {run} has finished; to train it further, append arguments for its "
         f"script, as in `hpc-dl resume {shlex.quote(str(run))} -- --epochs 100`"
@@ -414,7 +485,7 @@ def _remaining_script(run: Path, changes: RunChanges) -> Path:
     if unfinished == tasks:
         return Path(record.SCRIPT)
     if not unfinished:
-        raise _finished_error(run)
+        raise finished_error(run)
     record.write_private(changes.replace(REMAINING_SCRIPT), arrays.restrict(text, unfinished))
     return REMAINING_SCRIPT
 
@@ -427,35 +498,14 @@ def _read_script(run: Path) -> str:
 
 
 def _revise(
-    run: Path,
-    saved: Record,
-    arguments: Sequence[str],
-    given: Mapping[str, Any],
-    former: Path | None,
+    run: Path, saved: Record, arguments: Sequence[str], given: Mapping[str, Any]
 ) -> Submission:
     """Render the job script of a run again, with more arguments, other settings or a new place."""
-    if saved.checksum not in (None, zlib.crc32(os.fsencode(_read_script(run)))):
-        if former is not None:
-            raise OptionError(
-                f"{run / record.SCRIPT} was edited, and still works in {former}; replace that path "
-                f"with {os.path.abspath(run)} throughout the file, and run `hpc-dl resume` again"
-            )
-        raise OptionError(
-            f"{run / record.SCRIPT} was edited, and new options or arguments would replace it; "
-            "make this change in that file too, and run `hpc-dl resume` without them"
-        )
     run = Path(os.path.abspath(run))
     site = Site(saved.site, "", {"snapshot": False, **saved.settings})
-    with _in_folder(saved.folder):
+    with chdir(saved.folder):
         command, where = (*saved.command, *arguments), Path(saved.python) if saved.python else None
         return prepare(command, site, given, saved.template, run, saved.tasks, True, where, True)
-
-
-def _in_folder(folder: str) -> "chdir[str]":
-    """Return a context in which the working directory is that of a run."""
-    if not os.path.isdir(folder):
-        raise OptionError(f"the working directory of the run, {folder}, no longer exists")
-    return chdir(folder)
 
 
 def _write_scripts(submission: Submission, changes: RunChanges) -> Record:
@@ -523,7 +573,7 @@ def _queue(
     return saved
 
 
-def _take_over(run: Path, saved: Record, changes: RunChanges) -> Record:
+def take_over(run: Path, saved: Record, changes: RunChanges) -> Record:
     """Prepare a run directory for a new job, and return its record without the jobs of others.
 
     Raises:
@@ -546,24 +596,34 @@ def _take_over(run: Path, saved: Record, changes: RunChanges) -> Record:
     return replace(saved, jobs=tuple(ended), first_job=saved.first_job or "".join(saved.jobs[:1]))
 
 
-def sbatch(script: Path, *options: str, environ: Mapping[str, str] = os.environ) -> str:
+def sbatch(
+    script: Path,
+    *options: str,
+    environ: Mapping[str, str] = os.environ,
+    arguments: Sequence[str] = (),
+) -> str:
     """Submit a script, and return the job as sbatch prints it, such as ``12`` or ``12;alpha``.
 
     Args:
         script: The job script.
         options: sbatch options, which override those in the script.
         environ: The variables of the job.
+        arguments: The arguments of the script.
 
     Raises:
         OptionError: Slurm rejects the job.
         LaunchError: sbatch failed for another reason, or timed out and may have queued the job.
     """
     environment = submit_environment(script.read_text("utf-8", "replace"), environ)
-    words = ("--parsable", *options, os.fspath(script))
+    words = ("--parsable", *options, os.fspath(script), *arguments)
     try:
         output = call("sbatch", *words, environment=environment)
     except NoAnswerError as error:
         raise NoAnswerError(f"{error}\n{_MAYBE_QUEUED}") from error
+    except LaunchError as error:
+        if arguments:  # The message has the command, and any argument may be a secret.
+            raise LaunchError(str(error).replace(f" {shlex.join(arguments)}`", " ...`")) from None
+        raise
     found = _ID.findall(output)  # a site's wrapper of sbatch may print more
     if not found:
         raise NoAnswerError(

@@ -135,19 +135,22 @@ def _add_argument(word: str, chosen: SelectedFiles, with_configuration: bool) ->
 def _roots(script: Path | None) -> list[Path]:
     """Return the directories from which a job may import the user's code, nearest first."""
     near = [*([script.resolve().parent] if script else []), Path.cwd()]
-    home, projects = Path.home().resolve(), []
-    for folder in near:
-        above = (path for path in (folder, *folder.parents) if not home.is_relative_to(path))
-        marked = (x for x in above if any(os.path.exists(x / name) for name in _ROOT_MARKERS))
-        projects += list(islice(marked, 1))
-    others = [*filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep)), *_editable()]
+    projects = filter(None, map(project_root, near))
+    others = [*os.environ.get("PYTHONPATH", "").split(os.pathsep), *editable_installs()]
     # A site's modules put its own software on PYTHONPATH.
     own = [Path(x).resolve() for x in others if os.path.isdir(x) and os.access(x, os.W_OK)]
     own = [path for path in own if _SKIPPED.isdisjoint(path.parts)]
     return list(dict.fromkeys([*near, *projects, *own]))
 
 
-def _editable() -> Iterator[str]:
+def project_root(folder: Path) -> Path | None:
+    """Return the nearest directory at or above ``folder`` that is marked as a project's root."""
+    home = Path.home().resolve()
+    above = (path for path in (folder, *folder.parents) if not home.is_relative_to(path))
+    return next((x for x in above if any(os.path.exists(x / name) for name in _ROOT_MARKERS)), None)
+
+
+def editable_installs() -> Iterator[str]:
     """Yield the source directories of the editable installs, except that of hpc_dl."""
     for package in importlib.metadata.distributions():
         with suppress(OSError, ValueError, KeyError, TypeError):

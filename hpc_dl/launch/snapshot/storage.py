@@ -75,6 +75,31 @@ def migrate(run: Path, replace: Callable[[Path], Path], warn: Callable[[str], ob
         shutil.copyfile(str(module.__file__), replace(FOLDER / name))
 
 
+def relocate(run: Path, replace: Callable[[Path], Path], moved: Callable[[str], str]) -> None:
+    """Make a snapshot stand for the files of a project that was moved or copied.
+
+    Args:
+        run: The run directory.
+        replace: Moves a file of the run out of the way, and returns its path.
+        moved: Returns the present place of an absolute path.
+    """
+    old = run / FOLDER
+    new = replace(FOLDER.with_name("relocated"))
+    new.mkdir(mode=0o700)
+    for file in old.rglob("*"):
+        top, _, rest = str(file.relative_to(old)).partition(os.sep)
+        if top in (manifest.MANIFEST, manifest.CHANGES, _INDEX):
+            words = os.fsdecode(file.read_bytes()).split("\0")
+            text = "\0".join(moved(word) if os.path.isabs(word) else word for word in words)
+            (new / top).write_bytes(os.fsencode(text))
+        elif file.is_file():
+            if top in (manifest.FILES, manifest.CLAIMS):
+                rest = moved(os.sep + rest).removeprefix(os.sep)
+            (new / top / rest).parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy2(file, new / top / rest)
+    new.rename(replace(FOLDER))
+
+
 def _load(run: Path) -> manifest.Snapshot:
     if (run / FOLDER / earlier_runs.KEEPER).exists():
         return earlier_runs.MirroredSnapshot(str(run / FOLDER))

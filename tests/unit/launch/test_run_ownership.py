@@ -16,6 +16,7 @@ from hpc_dl.cli import main
 from hpc_dl.launch.rank import lightning_checkpoints
 from hpc_dl.launch.restarts.ending import FINISHED, Ending, write_ending
 from hpc_dl.launch.slurm import arrays, record
+from hpc_dl.launch.snapshot import manifest
 from hpc_dl.runs import admission, sources
 from hpc_dl.runs.experiment import Relation
 
@@ -59,7 +60,7 @@ def enter(monkeypatch: pytest.MonkeyPatch) -> Enter:
             monkeypatch.setenv(name, saved.settings["environment"].get(name, ""))
         script = os.path.abspath(saved.command[0])
         monkeypatch.setattr(sys.modules["__main__"], "__file__", script, raising=False)
-        sources._checksum.cache_clear()
+        sources._read.cache_clear()
 
     return start
 
@@ -221,10 +222,10 @@ def test_a_moved_run_never_mentions_its_former_place(
     if kind == "released":
         as_released(old)
     move(old, "new")
-    assert "so the job gets --out=new/a instead" in hpc_dl("resume", "new").output
+    assert "continues in its new place" in hpc_dl("resume", "new").output
     assert "former" not in Path("queued").read_text()
     assert record.read(Path("new")).command == ("train.py", "--out=new/a", "0.1")
-    assert "former directory" not in hpc_dl("resume", "new").output
+    assert "new place" not in hpc_dl("resume", "new").output
     assert job_variables().get("OUT") == (None if kind == "released" else "new/out")
 
 
@@ -234,6 +235,8 @@ def test_a_copy_leaves_the_running_job_of_its_original_alone() -> None:
     Path("run/slurm/owner").symlink_to("101")
     shutil.copytree("run", "copy", symlinks=True)
     assert "is a copy of" in hpc_dl("cancel", "copy", code=1).output
+    assert "running" not in hpc_dl("status", "copy").output
+    assert "running" in hpc_dl("status", "run").output
     hpc_dl("resume", "copy")
     assert record.read(Path("copy")).jobs == ("102",)
     assert not os.path.lexists("copy/slurm/owner")
@@ -246,10 +249,136 @@ def test_an_edited_script_is_moved_by_its_editor() -> None:
     Path("run").rename("new")
     script = Path("new/job.sbatch")
     script.write_text(script.read_text() + "# mine\n")
-    assert "replace that path" in hpc_dl("resume", "new", code=1).output
+    assert "still leads to the former place" in hpc_dl("resume", "new", code=1).output
     script.write_text(script.read_text().replace(f"{Path.cwd()}/run", f"{Path.cwd()}/new"))
     hpc_dl("resume", "new")
     assert Path("queued").read_text().endswith("# mine\n")
+
+
+# --- moved and copied projects --------------------------------------------------------------
+
+
+def files_of(folder: Path) -> dict[Path, bytes]:
+    return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+
+
+@pytest.fixture
+def original(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Enter a project whose scripts are in a subdirectory, and whose library is not."""
+    top = tmp_path / "original"
+    for name in ("pyproject.toml", "lib/model.py", "scripts/train.py", ".venv/pyvenv.cfg"):
+        (top / name).parent.mkdir(parents=True, exist_ok=True)
+        (top / name).write_text("# submitted\n")
+    monkeypatch.chdir(top / "scripts")
+    return top
+
+
+@pytest.mark.parametrize("move", [shutil.move, shutil.copytree])
+@pytest.mark.parametrize("code", ["submitted", "current"])
+def test_a_moved_project_resumes_there(
+    original: Path, move: Callable[[Path, Path], object], code: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PYTHONPATH", f"/opt:{original}/lib")
+    hpc_dl("submit", "train.py", "--run-dir=runs/a", "--array=0-1", "--", f"--out={original}/out")
+    new = original.with_name("new")
+    move(original, new)
+    before = files_of(original)
+    monkeypatch.chdir(new / "scripts")
+    monkeypatch.delenv("PYTHONPATH")
+    (new / "lib/model.py").write_text("# current\n")
+    hpc_dl("resume", "runs/a", f"--code={code}")
+    assert files_of(original) == before
+    assert str(original) not in Path("queued").read_text()
+    assert f"--out={new}/out" in Path("queued").read_text()
+    assert job_variables()["PYTHONPATH"] == f"/opt:{new}/lib"
+    snapshot = manifest.Snapshot("runs/a/slurm/snapshot")
+    assert not [path for path in snapshot.files if path.startswith(str(original))]
+    assert Path(snapshot.copy_of(f"{new}/lib/model.py")).read_text() == f"# {code}\n"
+    assert snapshot.find_changes() == [f"{new}/lib/model.py"] * (code == "submitted")
+
+
+def test_a_refused_resume_leaves_a_moved_project_as_it_was(
+    original: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    hpc_dl("submit", "train.py", "--run-dir=runs/a")
+    new = original.rename(original.with_name("new"))
+    monkeypatch.chdir(new / "scripts")
+    before = files_of(new)
+    hpc_dl("resume", "runs/a", "--time=soon", code=1)
+    assert files_of(new) == before
+
+
+@pytest.mark.parametrize("place", ["runs/archive/a", "../../elsewhere/runs/a"])
+def test_a_run_that_has_moved_alone_keeps_its_project(original: Path, place: str) -> None:
+    submit("runs/a")
+    os.renames("runs/a", place)
+    hpc_dl("resume", place)
+    assert record.read(Path(place)).folder == f"{original}/scripts"
+
+
+def test_a_project_that_has_moved_alone_is_where_resume_is_called(
+    original: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run = original.with_name("run")
+    submit(str(run))
+    new = original.rename(original.with_name("new"))
+    monkeypatch.chdir(run)
+    assert "no longer exists" in hpc_dl("resume", str(run), code=1).output
+    monkeypatch.chdir(new / "scripts")
+    hpc_dl("resume", str(run))
+    assert record.read(run).folder == f"{new}/scripts"
+
+
+def test_a_copy_without_the_environment_uses_that_of_its_original(original: Path) -> None:
+    submit("runs/a", f"--set=activate={original}/.venv")
+    new = original.with_name("new")
+    shutil.copytree(original, new, ignore=shutil.ignore_patterns(".venv"))
+    hpc_dl("resume", f"{new}/scripts/runs/a")
+    assert record.read(new / "scripts/runs/a").settings["activate"] == f"{original}/.venv"
+
+
+def test_a_copied_project_continues_only_the_checkpoints_that_were_copied(
+    original: Path, enter: Enter, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    copied = ["checkpoints", "../checkpoints", "runs/a/checkpoints"]
+    shared = [f"{original}/absolute", "../../outside", "link"]
+    original.with_name("scratch").mkdir()
+    Path("link").symlink_to(original.with_name("scratch"))
+    submit("runs/a")
+    enter("runs/a")
+    assert not any(map(train, copied + shared))
+    monkeypatch.chdir(shutil.copytree(original, original.with_name("new"), True) / "scripts")
+    hpc_dl("resume", "runs/a")
+    enter("runs/a")
+    assert all(map(train, copied))
+    for directory in shared:
+        with pytest.raises(CheckpointError, match="is a copy of"):
+            train(directory)
+
+
+def test_a_job_id_does_not_lead_from_a_copy_to_the_job_of_its_original(
+    original: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    submit("runs/a")
+    Path("101").touch()
+    shutil.copytree("runs/a", "runs/b")
+    assert "runs/a" in hpc_dl("status", "101").output
+    monkeypatch.chdir(shutil.copytree(original, original.with_name("new")) / "scripts")
+    for command in ("status", "cancel", "resume"):
+        assert "is a copy" in hpc_dl(command, "101", code=1).output
+
+
+def test_a_shell_script_that_names_the_original_is_refused_until_it_is_corrected(
+    original: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    Path("job.sh").write_text(f"cd {original}/lib  # not {original}\n")
+    hpc_dl("submit", "job.sh", "--run-dir=runs/a")
+    new = shutil.copytree(original, original.with_name("new"))
+    monkeypatch.chdir(new / "scripts")
+    said = hpc_dl("resume", "runs/a", code=1).output
+    assert "run `hpc-dl resume runs/a --code current`" in said
+    Path("job.sh").write_text(f"cd {new}/lib  # not {original}\n")
+    hpc_dl("resume", "runs/a", "--code=current")
 
 
 # --- what resume repeats --------------------------------------------------------------------

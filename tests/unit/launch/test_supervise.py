@@ -204,7 +204,7 @@ def test_a_job_that_may_not_be_requeued_still_restarts_in_its_allocation():
     [
         ("supervise srun -n 2 python train.py", "belongs in a batch script"),
         ("supervise WANDB_API_KEY=hunter2 srun python train.py", "export WANDB_API_KEY"),
-        ("resume .", "HPC_DL_RUN_DIR=. sbatch"),
+        ("resume .", "repeat that command as in `HPC_DL_RUN_DIR=/"),
     ],
 )
 def test_misuse_is_explained(arguments, advice, tmp_path, monkeypatch):
@@ -240,20 +240,18 @@ def test_an_inherited_cpu_binding_gets_a_warning(binding, masks, option, warns, 
     assert ("inherited the CPU binding 0x1" in "".join(capfd.readouterr())) == warns
 
 
-@pytest.mark.parametrize(
-    ("job", "folder", "expected"),
-    [
-        ("7", ".", "HPC_DL_RUN_DIR=run sbatch SCRIPT"),
-        ("7", "src", "HPC_DL_RUN_DIR={here}/run sbatch SCRIPT"),
-        ("7_3", ".", "HPC_DL_RUN_DIR=run sbatch --array=3 SCRIPT"),
-    ],
-)
-def test_the_advice_continues_only_this_run(job, folder, expected, tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    run = Path("run")
-    run.mkdir()
-    record.Record((job,), (), "", record.OWN_SCRIPT, {}, folder=str(tmp_path / folder)).write(run)
-    assert record.resume_command(run) == expected.format(here=tmp_path)
+def test_the_log_names_options_without_their_values(capfd):
+    command = f"srun -n2 python -m {WORKER} a.py --db-pass hush -phush key=hush --to=hush hush.py"
+    supervised_run._describe_command(command.split(), Path("run"), {})
+    log = "".join(capfd.readouterr())
+    assert f"`srun -n... python -m {WORKER} a.py --db-pass ... -p... --to=...`" in log
+
+
+@pytest.mark.parametrize(("job", "option"), [("7", ""), ("7_3", " --array=3")])
+def test_without_its_sbatch_command_the_advice_continues_only_this_run(job, option, tmp_path):
+    record.Record((job,), (), "", record.OWN_SCRIPT, {}).write(tmp_path)
+    expected = f"HPC_DL_RUN_DIR={tmp_path} sbatch{option} SCRIPT ARGUMENTS"
+    assert record.resume_command(tmp_path) == expected
 
 
 def test_a_log_that_went_to_no_file_is_not_waited_for(tmp_path):
