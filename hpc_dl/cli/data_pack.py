@@ -78,7 +78,8 @@ def conversation_options(command: Any) -> Any:
     "--column",
     metavar="NAME[:TYPE]",
     multiple=True,
-    help="Keep only this column, in addition to the labels (repeatable).",
+    help="Keep only this column, in addition to the labels (repeatable). With the type image, "
+    "mask, array or bytes, its values may be file names without the extension.",
 )
 @click.option(
     "--class-names",

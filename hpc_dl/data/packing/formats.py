@@ -11,7 +11,7 @@ from hpc_dl.data.compression import open_stream
 from hpc_dl.data.listing import ENDINGS, DirectoryTree, list_folders, normalise_name, shortened
 from hpc_dl.data.mnist import find_pair
 from hpc_dl.data.packed.manifest import is_packed
-from hpc_dl.data.packing.media import AUDIO, VIDEO, is_media
+from hpc_dl.data.packing.media import AUDIO, VIDEO, is_media, medium_of
 from hpc_dl.data.packing.options import FORMATS, PackOptions
 from hpc_dl.data.packing.source import file_state, leave_out
 from hpc_dl.data.packing.splits import split_of
@@ -89,7 +89,7 @@ def detect_format(source: Path, tokenized: bool, listed: Sequence[str] | None = 
             sizes[kind] += file_state(file)[0]
     # Images are often smaller than the archive or the table that is stored beside them.
     for kind in () if tokenized else ("files", "images"):
-        if counts[kind] > max(2, len(files) / 3):
+        if _are_many(counts[kind], len(files)):
             return kind
     if tokenized:
         del sizes["images"], sizes["files"], sizes["numpy"], sizes["hdf5"]
@@ -131,6 +131,29 @@ def find_files(source: Path, format: str, listed: Sequence[str] | None = None) -
             f"{_endings(files) or 'no files'}); pass another path or another --format"
         )
     return found
+
+
+def check_media_used(source: Path, listed: Sequence[str], used: set[str], format: str) -> None:
+    """Refuse to pack only the table of a directory that would otherwise count as one of media.
+
+    Raises:
+        DataError: No row refers to any of the media files.
+    """
+    media = [file for file in listed if is_media(file)]
+    if format in LABEL_FORMATS and _are_many(len(media), len(listed)) and used.isdisjoint(media):
+        medium = medium_of(media)
+        raise DataError(
+            f"{source} has a table and {len(media)} {medium.name} files, but no column holds their "
+            "paths. If one holds their names without the extension, pass --column "
+            f"NAME:{medium.type}, and --label or --column for each other column to keep. To pack "
+            f"only the table, pass --format {format}, and for only the files, --format "
+            f"{format_of(media[0])}"
+        )
+
+
+def _are_many(count: int, total: int) -> bool:
+    """Return whether some files of a directory are enough to decide its format."""
+    return count > max(2, total / 3)
 
 
 def report_unused(listed: Sequence[str], used: set[str], format: str) -> None:

@@ -34,6 +34,7 @@ from hpc_dl.data.packing import destination, summary
 from hpc_dl.data.packing.archives import extract, is_archive, needs_extraction
 from hpc_dl.data.packing.destination import Receipt
 from hpc_dl.data.packing.formats import (
+    check_media_used,
     detect_format,
     find_files,
     list_source,
@@ -177,6 +178,8 @@ class _Pack:
         self.given = source
         self.out = out
         self.options = options
+        self._has_choice = bool(options.format or options.column or options.tokenizer)
+        """Whether the user has said which part of a directory to pack."""
         self.workers = workers
         self.path = source
         """The source, or the directory into which its archives were extracted."""
@@ -361,6 +364,8 @@ class _Pack:
             *(self.tree.files(self.options.masks) if self.options.masks else ()),
         ]
         used = {file for part in source.parts for file in part.files}
+        if not self._has_choice:
+            check_media_used(self.given, listed, used, str(self.options.format))
         used |= {each.name for each in self.omitted if each.kind == "file"}
         report_unused(listed, used, str(self.options.format))
 

@@ -28,7 +28,6 @@ from hpc_dl.data.listing import (
 )
 from hpc_dl.data.packed.manifest import Column
 from hpc_dl.data.packing.columns import (
-    LABEL_NAMES,
     MOST_CLASSES,
     Field,
     Found,
@@ -83,9 +82,9 @@ log = logging.getLogger("hpc_dl")
 _FILE_NAME = re.compile(r"(.*_)?file_names?")
 #: The part of a column's name that only says that it holds paths.
 _PATH_WORDS = re.compile(r"[\W_]*(file[\W_]?)?(names?|paths?|files?)$", re.IGNORECASE)
-#: Names of columns that may hold file names without their extension.
-_ID_WORDS = re.compile(r"id$|name|file|im(a?g)", re.IGNORECASE)
-#: Directories that are searched if the source is only the table.
+#: The types with which an option says that a column refers to files.
+_FILE_TYPES = ("image", "mask", "bytes", "array")
+#: Directories that are searched for the files of such a column if the source is only the table.
 _MEDIA_FOLDERS = re.compile(r"im(a?g)|photo|audio|wav|clip|video|mask", re.IGNORECASE)
 #: Each position in a list of files becomes a column, up to this many.
 _LONGEST_LIST = 256
@@ -147,12 +146,19 @@ class FileIndex:
         """Return a value as a path relative to the directory of its table."""
         return os.path.normpath(os.path.join(os.path.dirname(table), file_system_name(str(value))))
 
-    def matches(self, value: object, table: str) -> list[str]:
-        """Return the files that a value may refer to, preferring those close to the table."""
+    def matches(self, value: object, table: str, is_named: bool) -> list[str]:
+        """Return the files that a value may refer to, preferring those close to the table.
+
+        Args:
+            is_named: Whether an option says that the column refers to files. Only then may the
+                value lack the extension, or the file be searched for outside the source.
+        """
         text = str(value).strip().replace("\\", "/")
         for path in (self.literal(value, table), self.literal(text, table)):
             if self._exists(path):
                 return [path]
+        if not (is_named or (self._source.is_dir() and is_media(text))):
+            return []
         # A path that is relative to another directory, or has no extension.
         folder, _, name = normalise_name(text).rpartition("/")
         found = self._by_name.get(name, [])
@@ -167,13 +173,13 @@ class FileIndex:
             found = [file for file in found if file.startswith(within)] or found
         return found
 
-    def find(self, value: object, row: Row) -> str:
+    def find(self, value: object, row: Row, is_named: bool) -> str:
         """Return the file that a value refers to. It may be missing, which reading it reports.
 
         Raises:
             DataError: Several files match.
         """
-        found = self.matches(value, row.path)
+        found = self.matches(value, row.path, is_named)
         if len(found) > 1:
             raise DataError(
                 f"{row.path}, row {row.number}: {value!r} may refer to {found[0]} or {found[1]}; "
@@ -189,8 +195,8 @@ class Reference:
 
     column: str
     medium: Medium
-    keeps_column: bool = False
-    """Whether the values are identifiers, which are packed in addition to the files."""
+    is_named: bool
+    """Whether an option says that the column refers to files."""
     longest: int = 0
     """The length of the longest list among the values that have been resolved."""
     endings: set[str] = field(default_factory=set)
@@ -207,8 +213,7 @@ class Reference:
         return ending if re.fullmatch(r"[a-z0-9]{1,8}", ending) else None
 
     def _key(self, number: int) -> str:
-        key = f"{self.column}_file" if self.keeps_column else self.column
-        return f"{key}[{number}]" if number else key
+        return f"{self.column}[{number}]" if number else self.column
 
     def resolve(self, values: dict[str, Any], row: Row, index: FileIndex) -> None:
         """Replace this column's value in ``values`` with the files that it refers to.
@@ -216,7 +221,7 @@ class Reference:
         Raises:
             DataError: A path is ambiguous or names a pickle, or a list is too long.
         """
-        value = values.get(self.column) if self.keeps_column else values.pop(self.column, None)
+        value = values.pop(self.column, None)
         if isinstance(value, list):
             self.longest = max(self.longest, len(value))
         if self.longest > _LONGEST_LIST:
@@ -229,22 +234,21 @@ class Reference:
             if isinstance(each, dict):
                 each = each.get("path")
             if each is not None and each != "":
-                path = index.find(each, row)
+                path = index.find(each, row, self.is_named)
                 refuse_pickle(ending_of(path), path)
                 self.endings.add(ending_of(path))
                 values[self._key(number)] = {"path": path, "bytes": None}
 
     def columns(self, found: Mapping[str, Found]) -> dict[str, Found]:
         """Return the columns of a table with this one replaced by its files."""
-        name = "" if self.keeps_column else _PATH_WORDS.sub("", self.column)
-        name = name or self.medium.name
+        name = _PATH_WORDS.sub("", self.column) or self.medium.name
         if any(each.name == name for each in found.values()):
             name = self._key(0)
         columns = {}
         for column, each in found.items():
-            if column != self.column or self.keeps_column:
+            if column != self.column:
                 columns[column] = each
-            if column == self.column:
+            else:
                 for number, key in enumerate(self.keys):
                     shown = f"{name}_{number}" if self.longest else name
                     columns[key] = Found(self.medium.type, name=shown)
@@ -263,50 +267,34 @@ def find_references(
     references = []
     for name in found:
         kind, values = chosen.get(name), _probed(probe, name)
-        paths = [(value, table) for value, table in values if isinstance(value, str)]
-        if not paths or kind not in (None, "image", "mask", "bytes", "array"):
+        is_named = kind in _FILE_TYPES
+        paths = [(str(x), table) for x, table in values if is_named or isinstance(x, str)]
+        if not paths or not (kind is None or is_named):
             continue
         media = [(value, table) for value, table in paths if _is_media_path(value)]
         required = kind in ("image", "mask") or _FILE_NAME.fullmatch(name)
         if not required and kind is None and 2 * len(media) <= len(values):
             continue
-        files = [file for value, table in paths for file in index.matches(value, table)[:1]]
+        files = [file for x, table in paths for file in index.matches(x, table, is_named)[:1]]
         # A corpus of source code has file names too, and one of them may be README.md.
         exist = bool(files) and 2 * max(len(files), len(media)) > len(paths)
         if exist or kind in ("image", "mask") or (required and _is_metadata(paths[0][1])):
-            references.append(Reference(name, medium_of(files or [value for value, _ in paths])))
+            medium = medium_of(files or [value for value, _ in paths])
+            references.append(Reference(name, medium, is_named))
         elif media:
             log.warning(
                 "the column %s names files such as %s, but they were not found near %s; only the "
-                "names are packed",
-                *(name, *media[0]),
+                "names are packed. To search the directories beside the table, pass --column %s:%s",
+                *(name, *media[0], name, medium_of([media[0][0]]).type),
             )
-    if not references and not any(each.type in ("image", "bytes") for each in found.values()):
-        references = _find_identifiers(found, probe, index)
     for reference in references:
         table = probe[0].path
-        if index.matches(reference.column, table) and medium_of([reference.column]).endings:
+        if is_media(reference.column) and index.matches(reference.column, table, is_named=True):
             raise DataError(
                 f"{table} has no header row: its first row names the file {reference.column}; add "
                 "a row with column names, such as file_name,label"
             )
     return references
-
-
-def _find_identifiers(
-    found: Mapping[str, Found], probe: Sequence[Row], index: FileIndex
-) -> list[Reference]:
-    """Find a column of file names without extensions, as in Kaggle's label files."""
-    for position, name in enumerate(found):
-        if name.lower() in LABEL_NAMES or (position and not _ID_WORDS.search(name)):
-            continue
-        values = _probed(probe, name)
-        short = {each for each in values if len(str(each[0])) < 256}
-        files = [file for value, table in short for file in index.matches(value, table)[:1]]
-        if 2 * len(files) > len(values) and medium_of(files).endings:
-            log.info("the column %s identifies files, such as %s", name, min(files))
-            return [Reference(name, medium_of(files), keeps_column=True)]
-    return []
 
 
 def _probed(probe: Sequence[Row], name: str) -> list[tuple[str | int, str]]:

@@ -117,6 +117,8 @@ class Case:
             else:
                 name, path = f"{item.folder}.{form.replace('parquet', 'csv')}", f"data/{file}"
                 row = {"id": item.name, "species": item.label}
+                kind = {"png": "image", "wav": "bytes", "npy": "array"}[ending]
+                self.options |= {"column": (f"id:{kind}",), "label": ("species",)}
             tree[path] = item.content
             tables.setdefault(name, []).append(row)
         if self.random.random() < 0.5:

@@ -226,8 +226,8 @@ def test_a_label_file_refers_to_the_images_of_its_own_split(source: Path, out: P
         for name in (1, 2):
             write(source / split / f"{name}.png", picture(seed))
     write(source / "trainLabels.csv", "id,label\n1,cat\n2,dog\n")
-    packed(source, out)
-    assert [sample["image"] for sample in samples(out)] == [picture(0)] * 2
+    packed(source, out, column=("id:image",), label=("label",))
+    assert [sample["id"] for sample in samples(out)] == [picture(0)] * 2
 
 
 @pytest.mark.parametrize(
@@ -281,7 +281,7 @@ def test_masks_that_become_samples_are_named(names, warns, source: Path, out: Pa
 def test_numbered_parts_of_a_download_are_not_classes(source: Path, out: Path) -> None:
     for part in (1, 2):
         write(source / f"images_part_{part}" / f"a{part}.png", picture(part))
-    write(source / "lesions.csv", "image_id,dx,age\na1,nv,30\na2,mel,40\n")
+    write(source / "lesions.csv", "image,dx,age\na1.png,nv,30\na2.png,mel,40\n")
     assert not any(column.label for column in packed(source, out).columns)
 
 

@@ -112,12 +112,28 @@ def test_directories_keep_their_meaning(names, splits, classes, source, out) -> 
 def test_the_layout_of_a_kaggle_competition(source: Path, out: Path) -> None:
     tables = {"train": "id,breed\n1,pug\n2,collie\n", "sample_submission": "id,breed\n1,pug\n"}
     tree(source, "train/1.png train/2.png test/1.png", **tables)
-    manifest = packed(source, out / "directory", shuffle=False)
+    with pytest.raises(DataError, match=r"--column NAME:image.*--format csv.*--format images"):
+        packed(source, out / "directory")
+    assert [x.type for x in packed(source, out / "csv", format="csv").columns].count("image") == 0
+    options = {"column": ("id:image",), "label": ("breed",), "shuffle": False}
+    manifest = packed(source, out / "directory", **options)
     assert (counts(manifest), manifest.classes) == ({"train": 2}, ("collie", "pug"))
     names = {name for group in manifest.details["left_out"] for name in group["names"]}
     assert names == {"sample_submission.csv", "test/1.png"}
-    packed(source / "train.csv", out / "table", shuffle=False)
+    packed(source / "train.csv", out / "table", **options)
     assert samples(out / "table") == samples(out / "directory")
+    assert [sample["id"] for sample in samples(out / "table")] == [PNG] * 2
+
+
+@pytest.mark.parametrize("column", ["rooms", "id", "file_name"])
+@pytest.mark.parametrize("value", ["2", "a", "2.png"])
+def test_a_table_gets_neighboring_files_only_on_request(column, value, source, out) -> None:
+    tree(source, "images/2.png images/a.png", houses=f"{column},price\n{value},1.5\n")
+    manifest = packed(source / "houses.csv", out / "plain")
+    assert [x.name for x in manifest.columns if x.type != "image"] == [column, "price"]
+    assert len(manifest.columns) == 2
+    packed(source / "houses.csv", out / "named", column=(f"{column}:image",))
+    assert PNG in samples(out / "named")[0].values()
 
 
 def test_the_summary_names_what_is_left_out(source: Path, out: Path) -> None:
