@@ -1,6 +1,6 @@
 """JAX over the devices of all processes.
 
-hpc-dl launch -n 2 examples/scripts/train_jax.py
+hpc-dl launch -n 2 --resumes examples/scripts/train_jax.py
 """
 
 import os

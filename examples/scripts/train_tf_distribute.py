@@ -1,6 +1,6 @@
 """MultiWorkerMirroredStrategy with a custom training loop.
 
-hpc-dl launch -n 2 examples/scripts/train_tf_distribute.py
+hpc-dl launch -n 2 --resumes examples/scripts/train_tf_distribute.py
 """
 
 import tempfile

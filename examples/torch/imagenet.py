@@ -3,7 +3,7 @@
 It shows learning rate warm-up, gradient accumulation, averaged metrics, and saving and resuming
 checkpoints on rank 0. Only the import differs from a Horovod script.
 
-    hpc-dl launch -n 2 examples/torch/imagenet.py --batches-per-allreduce 2
+    hpc-dl launch -n 2 --resumes examples/torch/imagenet.py --batches-per-allreduce 2
 """
 
 import argparse

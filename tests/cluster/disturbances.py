@@ -51,6 +51,7 @@ def start(cluster: Cluster, folder: Path) -> None:
     common = ("--partition", "rough", "--set", "preflight=false")
     nodes = nodes_of_short_jobs(cluster)
     short = ("--time", 1, "--set", "warn_seconds=5", f"--sbatch-arg=--nodelist={nodes}")
+    short += ("--resumes",)  # On a busy machine, the start-up may take the whole minute.
     (folder / "ignoring.py").write_text(IGNORES_SIGNALS)
     cluster.submit(folder, "ignoring.py", *common, *short, "--nodes", 2, "--run-dir", "ignoring")
     for name, options in SHORT.items():

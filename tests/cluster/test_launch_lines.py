@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 from apptainer_image import build_image
-from sbatch_jobs import C10D, DDP, KERAS, NODES, TORCH, submit
+from sbatch_jobs import C10D, DDP, KERAS, NODES, TORCH, Job, submit
 from slurm_cluster import Cluster
 from steered_jobs import SteeredJob, dead
 from users import Users
@@ -174,6 +174,35 @@ def test_a_time_limit_a_dead_node_and_a_hang_do_not_change_the_weights(
 def test_keras_attaches_itself(cluster: Cluster, tmp_path: Path) -> None:
     # TensorFlow can idle for more than 20 s while `fit` returns.
     survive(cluster, tmp_path, {"bash": LINES["bash"]}, KERAS, HPC_DL_HANG_TIMEOUT="60")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("names", ["plain mpirun bash", "torchrun no-srun loop"])
+def test_a_script_without_a_handler_is_told_to_add_the_flag_and_then_finishes(
+    cluster: Cluster, tmp_path: Path, names: str
+) -> None:
+    source = DDP.replace("signal.signal(signal.SIGUSR1, lambda *_: stops.append(1))\n", "")
+
+    def hang(name: str, line: str, **more: str) -> Job:
+        (tmp_path / name).mkdir(exist_ok=True)
+        (tmp_path / name / "hang").touch()
+        return submit(cluster, tmp_path / name, line, source, HPC_DL_HANG_TIMEOUT="25", **more)
+
+    control = submit(cluster, tmp_path / "control", "srun python train.py 0", source)
+    undeclared = {name: hang(name, LINES[name]) for name in names.split()}
+    declared = []
+    for name, job in undeclared.items():
+        job.wait_for_end()
+        assert job.log.count("declare that with --resumes") == 1, job.log
+        assert "write `hpc-dl supervise --resumes`" in job.log, job.log
+        assert job.log.count("ready 0") == 1, job.log
+        line = LINES[name].replace("@ ", "@ --resumes ")
+        declared.append(hang(name, line, HPC_DL_RUN_DIR=str(job.run)))
+    control.ends_as("COMPLETED", 0)
+    for job in declared:
+        job.ends_as("COMPLETED", 0)
+        assert re.findall(r"resuming after step (\d+)", job.log) == ["20", "40"], job.log
+        assert job.weights("") == control.weights(""), job.log
 
 
 def live(site: UsersCluster, name: str, image: Path | None) -> str:

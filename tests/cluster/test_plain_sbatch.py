@@ -20,13 +20,6 @@ signal.signal(signal.SIGUSR1, lambda *_: sys.exit())
 say("ready", start)
 time.sleep(0 if start else 600)
 """
-NEVER_LOADS = """\
-import torch
-torch.optim.SGD([torch.zeros(1)]).step()
-signal.signal(signal.SIGUSR1, lambda *_: sys.exit(torch.save({}, "last.pt")))
-say("ready", start)
-time.sleep(600)
-"""
 
 
 def edited(path: Path, old: str, new: str) -> Path:
@@ -134,28 +127,6 @@ def test_other_forms_of_the_command(cluster: Cluster, tmp_path: Path, command: s
     assert f"resuming after step {job.saved_steps()[0]}," in job.log
     assert "on 2 ranks" in job.log
     assert "go unnoticed" not in job.log
-
-
-@pytest.mark.slow
-def test_a_script_that_does_not_resume_cannot_overwrite_its_checkpoint(
-    cluster: Cluster, tmp_path: Path
-) -> None:
-    job = Job(cluster, tmp_path / "job", "srun", NEVER_LOADS, "--nodes=1")
-    job.warn()
-    job.warn(1)
-    job.ends_as("FAILED", 1)
-    assert "stopped before it could overwrite" in job.log
-    assert "hpc-dl resume" not in job.log  # It continues only the runs of `hpc-dl submit`.
-
-
-@pytest.mark.slow
-def test_a_script_that_starts_over_is_not_requeued_again(cluster: Cluster, tmp_path: Path) -> None:
-    script = edited(tmp_path / "a", "exec ", 'cd "$(mktemp -dp .)"; cp ../train.py .\nexec ')
-    job = Job(cluster, tmp_path / "job", script, NUMPY, "--nodes=1", slow_starts=2)
-    job.warn()
-    job.warn(1)
-    job.ends_as("FAILED", 1)
-    assert "not requeued, because the script has started from scratch" in job.log
 
 
 @pytest.mark.slow

@@ -172,7 +172,9 @@ def test_an_abort_under_mp_spawn_restarts_the_job(cluster: Cluster, tmp_path: Pa
     """Rank 0 outlives the SIGTERM of its parent, and then loses its peer."""
     source = DDP.replace("time.sleep(1000)", "os.abort()").replace("SIGUSR1,", "SIGTERM,")
     (tmp_path / "hang").touch()
-    job = submit(cluster, tmp_path, "ulimit -c 0; @ python train.py 0", spawned(source), "-N1")
+    job = submit(
+        cluster, tmp_path, "ulimit -c 0; @ --resumes python train.py 0", spawned(source), "-N1"
+    )
     job.ends_as("COMPLETED", 0)
     assert causes(job) == [("device error", "restart")]
 
@@ -220,7 +222,9 @@ def test_no_stage_builds_on_one_that_has_hung(cluster: Cluster, tmp_path: Path) 
     (tmp_path / "stages.sh").write_text(
         f"{TORCHRUN} train.py 0\nmkdir -p next; cd next; {TORCHRUN} ../train.py 0\ntrue"
     )
-    job = submit(cluster, tmp_path, "@ --hang-timeout 20 bash stages.sh", DDP, "--nodes=1")
+    job = submit(
+        cluster, tmp_path, "@ --resumes --hang-timeout 20 bash stages.sh", DDP, "--nodes=1"
+    )
     job.ends_as("COMPLETED", 0)
     assert causes(job) == [("hang", "restart")]
     assert [part.count("ready 0") for part in job.log.split("; restarting")] == [1, 2], job.log
@@ -282,21 +286,6 @@ def test_later_commands_do_not_run_beside_a_training_that_is_given_up(
 
 
 @pytest.mark.slow
-def test_a_requeue_does_not_overwrite_the_checkpoint_under_torchrun(
-    cluster: Cluster, tmp_path: Path
-) -> None:
-    source = DDP.replace('os.path.exists("last.pt")', "False")
-    line = f"exec @ {TORCHRUN} train.py 2"
-    job = submit(cluster, tmp_path, line, source, WARNED, "--nodes=1")
-    job.warn()
-    job.wait_for("; requeued")
-    saved = (tmp_path / "last.pt").read_bytes()
-    job.ends_as("FAILED", 1)
-    assert "stopped before it could overwrite" in job.log
-    assert (tmp_path / "last.pt").read_bytes() == saved
-
-
-@pytest.mark.slow
 @pytest.mark.parametrize("skips", [False, True])
 def test_each_fold_of_a_shell_script_is_trained_to_its_end(
     cluster: Cluster, tmp_path: Path, skips: bool
@@ -315,7 +304,6 @@ def test_each_fold_of_a_shell_script_is_trained_to_its_end(
     assert before.count("ready 0") == 2, job.log
     assert len(set(re.findall(r"weights (\w+)", job.log))) == 1
     assert after.count("weights") == 3 - skips, job.log
-    assert "from scratch" not in job.log
 
 
 @pytest.mark.slow
@@ -329,7 +317,7 @@ def test_torchrun_may_restart_its_ranks(cluster: Cluster, tmp_path: Path, fault:
         'dist.init_process_group("gloo", store=store, rank=rank, world_size=size)',
     )
     (tmp_path / "hang").touch()
-    line = f"@ --hang-timeout 20 {TORCHRUN} --max-restarts 1 train.py 0"
+    line = f"@ --resumes --hang-timeout 20 {TORCHRUN} --max-restarts 1 train.py 0"
     job = submit(cluster, tmp_path, line, source, "--nodes=1")
     job.ends_as("COMPLETED", 0)
     assert job.log.count("weights") == 1, job.log
@@ -366,7 +354,7 @@ def test_torchrun_waits_for_a_long_save(cluster: Cluster, tmp_path: Path) -> Non
     source = DDP.replace("signal.SIGUSR1,", "signal.SIGTERM,").replace(
         "    if (stop or", "    time.sleep(40 if stop else 0)\n    if (stop or"
     )
-    job = submit(cluster, tmp_path, f"exec @ srun torchrun {C10D} train.py 1", source)
+    job = submit(cluster, tmp_path, f"exec @ --resumes srun torchrun {C10D} train.py 1", source)
     job.wait_for("ready 0")
     preempt_all(cluster)
     job.wait_for("weights")

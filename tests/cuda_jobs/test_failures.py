@@ -141,7 +141,7 @@ dist.destroy_process_group()
 @SLOW
 def test_a_hung_kernel_restarts_the_job(launch):
     """Since torch 2.16, the flight recorder does not show which GPU has reached a collective."""
-    output = launch(START + CONNECT + HUNG_KERNEL, "--hang-timeout=15", ranks=3)
+    output = launch(START + CONNECT + HUNG_KERNEL, "--hang-timeout=15", "--resumes", ranks=3)
     assert re.search("the job hung: .*all_reduce #27 .*no rank differs", output)
     assert "TORCH_NCCL_ENABLE_TIMING" not in output
     assert "restarting (1 of" in output
@@ -207,7 +207,8 @@ def test_a_rank_that_has_used_its_gpu_attaches_itself(tmp_path, hpc_dl):
     job = {"SLURM_JOB_ID": "7", "SLURM_JOB_NODELIST": "localhost", "BIN": str(slurm.bin)}
     slurm.answer("nodes", "")
     output = hpc_dl(
-        *("supervise", "--hang-timeout=15", sys.executable, "-m", "torch.distributed.run"),
+        *("supervise", "--resumes", "--hang-timeout=15"),
+        *(sys.executable, "-m", "torch.distributed.run"),
         *("--standalone", "--nproc-per-node=2", "train.py"),
         PATH=f"{slurm.bin}:{os.environ['PATH']}",
         **job,

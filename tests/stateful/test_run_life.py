@@ -22,7 +22,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 
 from hpc_dl.checkpoint import Store
 from hpc_dl.cli import main
-from hpc_dl.launch.restarts.policy import MAX_UNSAVED_STARTS
+from hpc_dl.launch.restarts.policy import MAX_UNSAVED_STARTS, UNDECLARED
 from hpc_dl.launch.slurm import cancellation, record
 
 from .exploring import SECONDS, count, explore
@@ -326,6 +326,8 @@ class RunLife(RuleBasedStateMachine):
         is_requeued = job.take_mark("requeued")
         if how in ("cancel", "requeue"):
             assert not is_requeued, job.log()
+        elif how == "time limit" and run.weights is None and UNDECLARED in job.log():
+            run.unsaved_starts = 0  # Its whole time has passed without a Checkpointer.
         else:
             assert is_requeued or run.unsaved_starts >= MAX_UNSAVED_STARTS, job.log()
         if is_requeued:

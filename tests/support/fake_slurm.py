@@ -122,6 +122,11 @@ class Job:
         return (self.run / "slurm" / "excluded").read_text().split()
 
 
+def reports(event: str) -> str:
+    """Return shell code with which rank 0 reports an event of `hpc_dl.runs.resuming`."""
+    return f"""echo '{{"event": "{event}"}}' >>run/saves.jsonl; """
+
+
 def ranks(outcome: str, exit_code: int = 0) -> str:
     """Return what ranks do that end like this."""
     return f'printf {outcome} >"$HPC_DL_OUTCOME"; exit {exit_code}'

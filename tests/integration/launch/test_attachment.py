@@ -1,6 +1,5 @@
 """A wrapped rank attaches itself in the middle of its script."""
 
-import json
 import os
 import subprocess
 import sys
@@ -9,42 +8,20 @@ from pathlib import Path
 import pytest
 from launcher_variables import LAUNCHER_VARIABLES
 
-from hpc_dl.cluster.launcher_env import ATTACH, RUN_DIR, STARTED_BEFORE, SUPERVISED_JOB
+from hpc_dl.cluster.launcher_env import ATTACH, RUN_DIR, SUPERVISED_JOB
+from hpc_dl.launch.restarts.evidence import read_reports
 from hpc_dl.runs import run_files, start_events, start_record
 
 pytestmark = pytest.mark.system
 
-SCRIPT = """
-import pathlib, sys
-from hpc_dl import world
 
-pathlib.Path(sys.argv[1]).read_bytes()
-world.init_framework()
-pathlib.Path("last.pt").write_bytes(b"later")
-"""
-
-
-@pytest.mark.parametrize("read", ["last.pt", "data"])
-def test_a_rank_may_load_its_checkpoint_in_any_way_before_it_attaches(
-    read: str, tmp_path: Path
-) -> None:
-    run = tmp_path / "run"
-    (run / "slurm" / run_files.RECORD).mkdir(parents=True)
-    (tmp_path / "data").touch()
-    os.utime(tmp_path / "data", (0, 0))
-    saved = tmp_path.resolve() / "last.pt"
-    saved.write_bytes(b"earlier")
-    entry = {"event": "saved", "text": str(saved), "time": saved.stat().st_mtime}
-    (run / run_files.SAVES).write_text(json.dumps(entry) + "\n")
+@pytest.mark.slow
+def test_a_wrapped_script_reports_its_training_without_becoming_a_rank(tmp_path: Path) -> None:
     environ = {name: value for name, value in os.environ.items() if name not in LAUNCHER_VARIABLES}
-    environ |= {RUN_DIR: str(run), STARTED_BEFORE: "1", "HPC_DL_MONITOR": "0"}
-    environ[ATTACH] = str(run / "slurm" / run_files.OUTCOME)
-    command = [sys.executable, "-c", SCRIPT, read]
-    done = subprocess.run(
-        command, cwd=tmp_path, env=environ, capture_output=True, text=True, timeout=120
-    )
-    assert saved.read_bytes() == (b"later" if read == "last.pt" else b"earlier"), done.stderr
-    assert ("started from scratch" in done.stderr) == (read == "data")
+    environ |= {RUN_DIR: str(tmp_path), SUPERVISED_JOB: "7", ATTACH: str(tmp_path / "outcome")}
+    command = [sys.executable, "-c", "import torch; torch.optim.SGD([torch.ones(1)]).step()"]
+    subprocess.run(command, env=environ, timeout=120, check=True)
+    assert read_reports(str(tmp_path), 0).has_trained
 
 
 @pytest.mark.parametrize(

@@ -110,7 +110,7 @@ def test_a_device_error_triggers_a_check_and_a_restart(
 def test_an_abort_after_a_save_restarts_the_job(
     launch: Launch, saves: bool, words: str, restarts: bool
 ) -> None:
-    save = "open('model.pt', 'w').close(); " * saves
+    save = "from hpc_dl.runs.resuming import report; report('resumes'); report('saved'); " * saves
     fault = f"{save}print({words!r}, file=sys.stderr); os.abort()"
     waits = ONCE.replace("RANK == 1", "RANK == 0") + "time.sleep(1000)\n"
     done = launch(waits + ONCE + fault, options=("--run-dir", RUN))
@@ -286,12 +286,31 @@ def test_a_script_that_ran_to_its_end_is_not_restarted(launch: Launch, source: s
     assert ending.message.startswith("the script ran to its end, but did not exit cleanly")
 
 
-@pytest.mark.slow
-def test_a_restart_does_not_overwrite_a_checkpoint_that_it_has_not_loaded(launch: Launch) -> None:
-    source = (
-        "import torch; torch.optim.SGD([torch.zeros(1, requires_grad=True)]).step()\n"
-        "torch.save('HPC_DL_STARTED_BEFORE' in os.environ, 'last.pt'); sys.exit(3)"
-    )
-    done = launch(source, ranks=1, options=("--run-dir", RUN, "--max-restarts", 3))
-    assert "was stopped before it could overwrite" in done.err
-    assert [action for _, action in actions()] == ["restart", "end"]
+#: Fails once after step 20. Its state has a format that nothing recognizes.
+OWN_SAVES = f"""
+from pathlib import Path
+from hpc_dl.health.instrumentation import note_training
+note_training()  # as the first step of an optimizer does
+begin = int(Path("state").read_text()) if Path("state").exists() else 0
+for step in range(begin + 1, 41):
+    Path("state").write_text(str(step))
+    if step == 20:
+        raise RuntimeError({ECC!r})
+"""
+
+
+@pytest.mark.parametrize(
+    ("options", "step"),
+    [
+        ((), 20),
+        (("--resumes",), 40),
+        pytest.param(("--max-restarts", 1), 40, marks=pytest.mark.slow),
+    ],
+)
+def test_a_script_with_its_own_save_code_restarts_only_if_declared(
+    launch: Launch, options: tuple[object, ...], step: int
+) -> None:
+    done = launch(OWN_SAVES, ranks=1, options=("--run-dir", RUN, *options))
+    assert Path("state").read_text() == str(step), done.err
+    assert ("`hpc-dl launch --resumes`" in done.err) == (not options)
+    assert done.code == (0 if options else 1)

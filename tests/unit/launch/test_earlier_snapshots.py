@@ -1,6 +1,5 @@
 """Runs with the snapshots of 0.2.0 and 0.3.0 resume, and lose none of their files."""
 
-import os
 import shutil
 import subprocess
 import sys
@@ -8,10 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from hpc_dl.core.file_events import FileEvent
-from hpc_dl.health.instrumentation import observed
-from hpc_dl.launch.rank.resume_guard import ResumeGuard
-from hpc_dl.launch.slurm.submission import submit_environment
 from hpc_dl.launch.snapshot import manifest, storage
 from unit.launch.test_slurm_snapshot import PATH, create, python, run_job, submit
 from unit.launch.test_slurm_submission import here, hpc_dl, no_package_list  # noqa: F401
@@ -139,33 +134,3 @@ def test_a_snapshot_of_an_earlier_release_is_read_by_its_own_reader(project: Pat
     done = python("-m", "hpc_dl.launch.worker", "train.py", HPC_DL_SNAPSHOT=str(folder))
     assert done.stdout == "v1\n"
     assert "reads the current purged.py" in done.stderr
-
-
-def test_the_resume_guard_knows_a_save_by_its_path_in_the_project(
-    project: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def start_guard(name: str) -> tuple[ResumeGuard, Path]:
-        top = project / ".hpc-dl" / name
-        monkeypatch.setenv("HPC_DL_MIRROR", str(top))
-        (inside := Path(f"{top}{project}")).mkdir(parents=True)
-        return ResumeGuard(project, is_submitted=True, is_strict=True), inside
-
-    monkeypatch.setattr(observed, "steps", 1)
-    guard, inside = start_guard("first")
-    guard(FileEvent("write", str(inside / "last.pt"), "", True))
-    (project / "last.pt").touch()  # The keeper has delivered it.
-    guard, inside = start_guard("second")
-    for name in ("last.pt", "state.npz"):
-        (project / name).touch()
-        os.utime(project / name, (4e9, 4e9))
-        (inside / name).symlink_to(project / name)
-    overwrite = FileEvent("write", str(inside / "last.pt"), "", True)
-    with pytest.raises(SystemExit):
-        guard(overwrite)
-    guard(FileEvent("read", str(inside / "state.npz"), "", False))  # It is not a hidden cache.
-    guard(overwrite)
-
-
-def test_a_job_that_a_rank_submits_has_no_wrappers() -> None:
-    inside = {"HPC_DL_SNAPSHOT": "/s", "HPC_DL_MIRROR": "/m", "PATH": "/m/.hpc-dl/bin:/bin"}
-    assert submit_environment("", inside)["PATH"] == "/bin"

@@ -190,7 +190,8 @@ def check_ending(tmp_path: Path, script: str, event: str, program: str) -> None:
         '[ ! -e ready-0 ] || { touch restarted; printf finished >"$HPC_DL_OUTCOME"; exit; }\n'
         f"exec {first}"
     )
-    text = job.render().replace("\n", "\nexec >>job.log 2>&1\n", 1)
+    resumes = program == supervisor.__file__  # Earlier supervisors have no such option.
+    text = job.render(resumes=resumes).replace("\n", "\nexec >>job.log 2>&1\n", 1)
     assert supervisor.__file__ in text
     ended = job.start_script(text.replace(supervisor.__file__, program), ranks)
     log = (tmp_path / "job.log").read_text()

@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from fake_slurm import Job, ranks
+from fake_slurm import Job, ranks, reports
 
 from hpc_dl.launch.restarts.ending import SIGNAL, Ending
 from hpc_dl.launch.restarts.policy import END, REQUEUE, RESTART, Restarts, decide
@@ -218,15 +218,6 @@ def test_a_save_in_a_shell_script_counts_whatever_its_exit_code(job: Job, code: 
     assert ended[:2] == (75, "saved; requeued")
 
 
-def test_a_save_is_no_progress_if_the_run_has_started_from_scratch(job: Job) -> None:
-    record = """echo '{"event": "from scratch", "text": "why"}' >>"$HPC_DL_RUN_DIR/saves.jsonl\""""
-    job.answer("state", "JobState=RUNNING PreemptTime=2026-12-24T12:00:00")
-    job.start(f"{record}; {ranks('saved')}")
-    assert (job.run / "slurm" / "unsaved").read_text().split()[:-1] == ["7", "0"]
-    job.answer("state", "JobState=RUNNING")
-    assert job.start(f"{record}; {ranks('saved')}").reason == "saved; not requeued, because why"
-
-
 def test_a_signal_reaches_ranks_that_are_just_starting(job: Job) -> None:
     """It comes when they run, and the shell has not noted their process id."""
     signals = (
@@ -265,31 +256,17 @@ def test_a_job_that_could_not_save_in_time_is_requeued(job: Job) -> None:
     )
 
 
-@pytest.mark.parametrize(
-    "file", ["run/last.pt", pytest.param("model/weights.h5", marks=pytest.mark.slow)]
-)
-def test_a_script_that_saves_by_itself_is_started_again(job: Job, file: str) -> None:
-    """As with torch.save, into the run directory or the current one."""
+def test_a_script_that_saves_by_itself_is_started_again(job: Job) -> None:
+    """No format or place of its checkpoints needs to be known."""
     job.answer("state", TIMED_OUT)
-    saves = f"until [ {file} -nt run/slurm/nodes ]; do touch {file}; done; {IGNORES_SIGNALS}"
-    (job.folder / "model").mkdir()
     for _ in range(6):
-        assert "; requeued" in job.start(saves).reason
-
-
-@pytest.mark.parametrize("file", ["job.log", "step-000000120.7/rank0", "metrics.jsonl"])
-def test_logs_and_unfinished_checkpoints_are_no_save(job: Job, file: str) -> None:
-    path = job.run / file
-    writes = f"mkdir -p {path.parent}; sleep 0.05; touch {path}; exit 3"
-    assert job.start(writes, after_errors=True).reason == "failed with exit code 3"
+        assert "; requeued" in job.start(IGNORES_SIGNALS, resumes=True).reason
 
 
 def test_an_error_after_a_save_is_no_end_where_one_wants_it_so(job: Job) -> None:
-    # The clock of files moves on only every few milliseconds.
-    saves = (
-        'cd "$HPC_DL_RUN_DIR"; mkdir -p step-1.1; cd step-1.1; '
-        "until [ manifest.json -nt ../slurm/nodes ]; do touch manifest.json; done; exit 3"
-    )
+    trains = reports("resumes") + reports("trained")
+    saves = f"{trains}{reports('saved')}exit 3"
+    assert job.start(f"{trains}exit 3", after_errors=True).reason == "failed with exit code 3"
     assert job.start(saves)[:2] == (3, "failed with exit code 3")
     again = job.start(saves, after_errors=True)
     assert again.reason == "failed with exit code 3 after a save; requeued"

@@ -57,8 +57,7 @@ EVENTS = {
     "peer": crash("rank", "RuntimeError: Connection closed by peer"),
     "hung": Event("hung", "monitor", text="rank 1 sleeps", time=20.0),
     "oom": Event("oom-killed", "monitor", text="out of memory on n2"),
-    "refused": Event("refused", "worker", text="it started over"),
-    "from-scratch": Event("from scratch", "worker", text="it started over"),
+    "refused": Event("refused", text="diverged"),
 }
 PREEMPTED = {"request": PREEMPTION, "is_ending": True}
 WARNED = {"request": SIGNAL, "is_signaled": True}
@@ -106,8 +105,6 @@ TABLE = [
     ("srun finished left-0 left-1", 1, LOST, "failed", "node failure"),
     ("srun finished left-0 left-1", 143, PREEMPTED, "failed", PREEMPTION),
     ("srun refused", 143, {}, "failed", "error"),
-    ("srun from-scratch worker-saved", 0, WARNED, "stopped", SIGNAL),
-    ("srun from-scratch worker-saved", 0, PREEMPTED, "requeue", PREEMPTION),
     # A wrapper of the worker hides its exit code.
     ("srun", 0, {"log": FATAL}, "failed", "error"),
     ("srun finished left-0 bug", 0, {}, "failed", "error"),
@@ -191,7 +188,7 @@ def record(tmp_path: Path) -> Path:
 def store(folder: Path, names: str) -> list[Event]:
     """Add the events that ranks report to a record, and return the others."""
     events = [EVENTS[name] for name in names.split()]
-    from_logs = ("hung", "oom-killed", "refused", "from scratch")
+    from_logs = ("hung", "oom-killed", "refused")
     others = [x for x in events if x.kind in from_logs or x.by == "script"]
     for event in events:
         if event not in others:
