@@ -140,7 +140,7 @@ def test_a_job_that_may_not_be_requeued_saves_and_can_be_continued(
     assert "saved; not requeued" in job.log
     status = job.status()
     assert (status["state"], status["code"]) == ("stopped", 75)
-    assert f"HPC_DL_RUN_DIR=runs/train-{job.id} sbatch" in status["said"]
+    assert f"`hpc-dl resume runs/train-{job.id}`" in status["said"]
     for _ in range(2):  # A new job also runs if the run has finished, for example to train longer.
         again = Job(cluster, tmp_path, "srun", NUMPY, HPC_DL_RUN_DIR=str(job.run))
         again.ends_as("COMPLETED", 0)

@@ -172,6 +172,18 @@ class RunLife(RuleBasedStateMachine):
         if steps is not None:
             self.resume(0, "", steps)
 
+    @precondition(lambda self: not self.active())
+    @rule(pick=picks, steps=first_steps)
+    def move_the_project(self, pick: int, steps: int | None) -> None:
+        """Rename the project while no job is queued, and resume a run unless ``steps`` is None."""
+        self.project = self.project.rename(f"{self.project}x")
+        if self.shared.author is not None:  # No run is where it has saved any longer.
+            self.shared.author = self.shared.author._replace(name="")
+        for run in self.runs:
+            run.events.add("move of the project")
+        if steps is not None:
+            self.resume(pick, "", steps)
+
     # --- what the job and the scheduler do ------------------------------------------------
 
     @precondition(lambda self: self.active())
@@ -425,6 +437,8 @@ class Tour(RunLife):
         self.resume(0, "", None)
         self.interrupt(0, "time limit", steps=1)  # This is a again.
         self.cancel(0)
+        self.move_the_project(0, steps=1)
+        self.cancel(0)
         self.submit("b", SHARED, rate=1, size=1, steps=1)
         self.interrupt(0, "preemption", steps=2)
         self.kill(0, "killed rank", in_a_save=False, steps=None)
@@ -442,7 +456,12 @@ def _no_list_of_packages(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_a_tour_of_the_life_of_a_run() -> None:
     totals = explore(Tour, examples=1, steps=1)
     events = ("warning", "time limit", "preemption", "cancel", "node failure", "edit", "move")
-    for event in (*events, "copy of a running job", "resume on another size"):
+    for event in (
+        *events,
+        "move of the project",
+        "copy of a running job",
+        "resume on another size",
+    ):
         assert totals[f"continued after: {event}"], event
     for refusal in ("refused: resume (uses)", "refused: resume (finished)", "refused start"):
         assert totals[refusal], refusal

@@ -128,9 +128,11 @@ def find_move(run: Path, saved: Record, *programs: str) -> Move | None:
     Raises:
         OptionError: The project is nowhere to be found.
     """
+    if not saved.run:  # Its job script names no place.
+        return None
     run = Path(os.path.abspath(run))
     old = saved.folder
-    former = os.path.abspath(saved.run or run)
+    former = os.path.abspath(saved.run)
     names = _programs(saved, programs)
     new = os.path.realpath(_find_project(run, former, old, names))
     places = {}

@@ -26,7 +26,7 @@ from hpc_dl.launch.slurm.resources import parse_option
 from hpc_dl.launch.slurm.run_changes import RunChanges
 from hpc_dl.launch.snapshot import manifest, selection
 from hpc_dl.runs.experiment import MAY_CHANGE, POSITIONAL, VARIABLE, by_name
-from hpc_dl.runs.identity import SBATCH, read_object
+from hpc_dl.runs.identity import SBATCH, named_path, read_object
 from hpc_dl.runs.inputs import CONFIGURATION
 from hpc_dl.runs.run_files import STARTS
 
@@ -240,6 +240,8 @@ def resume(
             )
         if record.outcome(run) == FINISHED and not (arguments or edited):
             raise submission.finished_error(run)
+        if not is_edited:
+            _check_directories(saved, batch, shown)
         if arguments and find_arguments(text, ()) == []:
             raise OptionError(
                 f"{batch.script} ignores its arguments; add them to its command, and run `{shown}`"
@@ -289,6 +291,20 @@ def resume(
     )
     saved.write(run)
     return saved
+
+
+def _check_directories(saved: Record, batch: BatchCommand, then: str) -> None:
+    """Refuse a command with a directory named after its job, where a new job would find nothing."""
+    job = saved.settings["job_id"]
+    if not re.search(r"^[^#\n]*SLURM_JOB_?ID", batch.text, re.MULTILINE):
+        return
+    paths = [named_path(x) for x in _script_arguments(saved.command) if x not in batch.arguments]
+    for path in filter(re.compile(rf"(?<!\d){job}(?!\d)").search, paths):
+        if path not in batch.text and os.path.isdir(os.path.join(saved.folder, path)):
+            raise OptionError(
+                f"{batch.script} names a directory after its job, so a new job would get an empty "
+                f"one; write {job} there instead of $SLURM_JOB_ID, and run `{then}`"
+            )
 
 
 def _script_arguments(command: Sequence[str]) -> Sequence[str]:

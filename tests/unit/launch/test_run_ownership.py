@@ -235,8 +235,8 @@ def test_a_copy_leaves_the_running_job_of_its_original_alone() -> None:
     Path("run/slurm/owner").symlink_to("101")
     shutil.copytree("run", "copy", symlinks=True)
     assert "is a copy of" in hpc_dl("cancel", "copy", code=1).output
-    assert "running" not in hpc_dl("status", "copy").output
-    assert "running" in hpc_dl("status", "run").output
+    assert " stopped " in hpc_dl("status", "copy").output
+    assert " running " in hpc_dl("status", "run").output
     hpc_dl("resume", "copy")
     assert record.read(Path("copy")).jobs == ("102",)
     assert not os.path.lexists("copy/slurm/owner")

@@ -131,6 +131,15 @@ def test_changes_that_the_script_would_ignore_are_refused(user: User) -> None:
     user.call("resume", "runs/a-7")
 
 
+def test_a_directory_that_is_named_after_the_job_is_not_left_behind(user: User) -> None:
+    Path("job.sh").write_text(SCRIPT.replace('"$@"', '--out "out/$SLURM_JOB_ID"'))
+    user.start("7", "--out", "out/7")
+    Path("out/7").mkdir(parents=True)
+    assert "write 7 there instead" in user.call("resume", "runs/a-7", fails=True)
+    Path("job.sh").write_text(SCRIPT.replace('"$@"', "--out out/7"))
+    user.call("resume", "runs/a-7", "--code=current")
+
+
 @pytest.mark.parametrize("move", [shutil.move, partial(shutil.copytree, symlinks=True)])
 def test_a_moved_project_resumes_there(user: User, move: Callable[[Path, Path], object]) -> None:
     old = Path.cwd()
