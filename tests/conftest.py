@@ -97,6 +97,16 @@ def _restarts_in_one_process() -> None:
     admission.trained_models = _Forgetful()
 
 
+@pytest.fixture(autouse=True, scope="session")
+def _tests_are_no_project() -> None:
+    """Keep a ``Checkpointer`` in this process from parsing every collected test as its code."""
+    from hpc_dl.runs import sources
+
+    find = sources._own_modules
+    tests = os.path.dirname(os.path.abspath(__file__)) + os.sep
+    sources._own_modules = lambda script: [x for x in find(script) if not x.startswith(tests)]
+
+
 @pytest.fixture(scope="module", autouse=True)
 def _no_omissions(request: pytest.FixtureRequest) -> Iterator[None]:
     """Fail if an example, a script of the manual or a bundled job is warned of an omission."""

@@ -73,7 +73,8 @@ def command(runs: tuple[str, ...], **options: Any) -> None:
 
     The arguments are the script's name and options, and the variables of --set environment; code
     and configuration files are not compared. If the tasks of an array have equal arguments, their
-    index is the argument `task`.
+    index is the argument `task`. Only you can read the files of --csv and --plot, because an
+    argument may be a secret.
 
     \b
     Examples:
@@ -122,6 +123,8 @@ def compare(
     if objective is not None:
         click.echo(printable(f"ranked by the {'lowest' if lowest else 'highest'} {metric}"))
     try:
+        for path in filter(None, (csv, plot)):
+            _make_private(path)
         if csv is not None:
             write_csv(columns, csv)
         if plot is not None:
@@ -132,6 +135,14 @@ def compare(
         raise DataError(f"cannot write {error.filename}: {error.strerror}") from error
     if written := [str(path) for path in (csv, plot) if path is not None]:
         click.echo(f"written to {' and '.join(written)}")
+
+
+def _make_private(path: Path) -> None:
+    """Create or protect a file that is going to show arguments, any of which may be a secret."""
+    if not path.exists():
+        path.touch(0o600)
+    elif path.is_file():  # It may be /dev/stdout.
+        path.chmod(0o600)
 
 
 def _choose_objective(metric: str | None, lowest: bool | None) -> Objective | None:

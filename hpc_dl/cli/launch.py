@@ -32,6 +32,7 @@ from hpc_dl.cluster.launcher_env import (
     RUN_DIR,
     STEP_TIMEOUT,
     TIMELINE,
+    TRACKERS,
 )
 from hpc_dl.core.resources import cores
 from hpc_dl.core.text import plural
@@ -44,7 +45,9 @@ from hpc_dl.launch.driver.request import DEFAULT_RECOVERIES, Request, launch_wit
 from hpc_dl.launch.elastic.slots import choose_start, parse_limits
 from hpc_dl.launch.restarts.ending import write_ending
 from hpc_dl.launch.slurm.submission import label, new_run_name
+from hpc_dl.runs import default_run
 from hpc_dl.runs.directory import LAUNCHER
+from hpc_dl.runs.experiment import GIVEN_VARIABLES, VARIABLE, is_setting
 from hpc_dl.runs.identity import CHOSEN_RUN, chosen_run
 from hpc_dl.runs.run_files import SAVES
 from hpc_dl.torch_backend import DDP_BACKEND, NAME, check_autoload
@@ -226,8 +229,8 @@ def _check_timeline(path: Path, may_lose_ranks: bool) -> str:
 @click.option(
     "--run-dir",
     type=click.Path(path_type=Path, file_okay=False),
-    help="Directory for reported metrics (hvd.report) and results. Default: a new directory "
-    "under runs/, created at the first report or optimizer step.",
+    help="Directory for reported metrics (hvd.report) and results. Default: the run that the "
+    "script's checkpoint names, or else a new directory under runs/.",
 )
 @click.option(
     "--track",
@@ -238,7 +241,8 @@ def _check_timeline(path: Path, may_lose_ranks: bool) -> str:
     "--env",
     multiple=True,
     metavar="NAME=VALUE",
-    help="Set an environment variable on all ranks (repeatable).",
+    help="Set an environment variable on all ranks (repeatable). A checkpoint is continued only "
+    "with the same value.",
 )
 @host_options
 @click.option(
@@ -388,6 +392,8 @@ def command(
       hpc-dl launch -n 2 --mpirun-arg=--report-bindings train.py
     """
     environment = _parse_environment(env)
+    if given := [name for name in environment if is_setting(VARIABLE + name)]:
+        environment[GIVEN_VARIABLES] = ",".join(given)
     for variable, seconds in ((HANG_TIMEOUT, hang_timeout), (STEP_TIMEOUT, step_timeout)):
         if variable in os.environ and not seconds:  # The option overrides the variable.
             environment.setdefault(variable, "0")
@@ -401,9 +407,9 @@ def command(
     if timeline is not None:
         environment[TIMELINE] = _check_timeline(timeline, bool(elastic or servers))
     if track is not None:
-        from hpc_dl.observe.trackers import VARIABLE, check_trackers
+        from hpc_dl.observe.trackers import check_trackers
 
-        environment[VARIABLE] = ",".join(check_trackers(track))
+        environment[TRACKERS] = ",".join(check_trackers(track))
     slots = read_host_options(hosts, hostfile)
     if allocation and (slots or elastic or discover or servers):
         raise OptionError(
@@ -466,15 +472,21 @@ def _launch(request: Request, restarts: int, run: Path | None, recoveries: int) 
     if run is None:
         chosen = Path(tempfile.gettempdir(), f"hpc-dl-run-{os.urandom(8).hex()}")
         request = replace(request, environment={**request.environment, CHOSEN_RUN: str(chosen)})
+        run = Path(request.environment[NEW_RUN_DIR])
         try:
             result = launch_with_restarts(request, restarts, *streams, recoveries)
             own = chosen_run(request.environment)
         finally:
+            earlier = default_run.take_continued(run)
             with suppress(OSError):
                 chosen.unlink()
-        run = Path(request.environment[NEW_RUN_DIR])
-        if own and result.code in (0, os.EX_TEMPFAIL):
-            _merge_into(Path(own), run)
+        if earlier is not None:
+            default_run.merge(run, earlier)
+            run = earlier
+        elif own and result.code in (0, os.EX_TEMPFAIL):
+            with suppress(OSError):
+                if os.listdir(run) == [SAVES]:  # Only the restarts of this launch needed it there.
+                    default_run.merge(run, Path(own))
         if not run.is_dir():  # The ranks create it only if they have something to record.
             return result.code
     if result is None:
@@ -487,14 +499,6 @@ def _launch(request: Request, restarts: int, run: Path | None, recoveries: int) 
         write_ending(str(run), result.ending())
         (run / LAUNCHER).unlink(missing_ok=True)
     return result.code
-
-
-def _merge_into(own: Path, default: Path) -> None:
-    """Remove the default run directory of a script that has its own, so that it is one run."""
-    with suppress(OSError):
-        if os.listdir(default) == [SAVES]:  # Only the restarts of this launch needed it there.
-            os.replace(default / SAVES, own / SAVES)
-            default.rmdir()
 
 
 @contextmanager

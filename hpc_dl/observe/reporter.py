@@ -14,6 +14,7 @@ import numpy as np
 
 from hpc_dl.core.json_lines import parse_object
 from hpc_dl.core.retries import is_transient, retry, without_waiting
+from hpc_dl.core.step_clock import clock
 from hpc_dl.errors import DataError, OptionError
 from hpc_dl.observe.divergence import NON_FINITE, describe_divergence, mark_non_finite, non_finite
 from hpc_dl.observe.heartbeat import QueuedHeartbeatWriter, RunPositionWriter
@@ -305,7 +306,9 @@ class ReportRecorder:
         if past.own_step is not None:
             self._step = past.own_step
         if is_complete:
-            if past.stored is not None and past.last is None:
+            # A finished run that is restored may repeat its only report.
+            is_repeated = bool(clock.restores and past.stored and step >= past.stored.steps[-1])
+            if past.stored is not None and past.last is None and not is_repeated:
                 raise OptionError(
                     f"{self.folder} holds a completed run, but this one starts from the "
                     "beginning; pass a different --run-dir"

@@ -17,7 +17,7 @@ import socket
 import sys
 import time
 import weakref
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -34,7 +34,7 @@ from hpc_dl.core.files import replace_file
 from hpc_dl.core.json_lines import append_line, parse_object, read_log
 from hpc_dl.core.redaction import redact_words
 from hpc_dl.core.text import shortened
-from hpc_dl.errors import OptionError
+from hpc_dl.errors import CheckpointError, OptionError
 from hpc_dl.runs import experiment, sources
 from hpc_dl.runs.experiment import Decision, Experiment, Process, Relation, by_name
 from hpc_dl.runs.identity import (
@@ -57,6 +57,8 @@ log = logging.getLogger("hpc_dl.checkpoint")
 #: keeps the Trainer of Transformers from uploading them.
 EXPERIMENT = "_hpc_dl_experiment.json"
 _COMMANDS = "_hpc_dl_commands.jsonl"
+#: The entry of `EXPERIMENT` with the step at which the training has last ended normally.
+_FINISHED = "finished"
 #: The event in ``saves.jsonl`` that ``hpc-dl status`` shows.
 _EVENT = "edited"
 #: One salt serves all saves of a process, so that it computes each digest only once.
@@ -83,15 +85,18 @@ class Admission(NamedTuple):
     """The entries for the checkpoints of this start."""
 
 
-def current_process(files: Iterable[str] = ()) -> Process:
+def current_process(files: Collection[str] = ()) -> Process:
     """Describe this start, with the checksums of ``files`` in addition to those of its own."""
     program = sources.current_program()
     run = current_run()
     arguments = by_name(program.arguments)
     settings = {name: _spellings(value, run) for name, value in arguments.items()}
+    launched = _variables(os.environ.get(experiment.GIVEN_VARIABLES, "").split(","), run)
+    launched = {name: values for name, values in launched.items() if values}
+    settings |= launched
     for name, value in _submitted_variables(run).items():
-        if not name.startswith("HPC_DL_"):
-            settings[f"environment.{name}"] = [str(value)]
+        if experiment.is_setting(experiment.VARIABLE + name):
+            settings[experiment.VARIABLE + name] = [str(value)]
     task = current_task()
     # The grid identifies a task of a sweep, whose index changes when the grid is extended.
     if os.environ.get(experiment.ARRAY_INDEX) and not (task and task.settings):
@@ -104,10 +109,23 @@ def current_process(files: Iterable[str] = ()) -> Process:
         submitted="".join(run.submission.get("jobs", ())[-1:]),
         run=run.path,
         run_id=run.id,
+        syntax=sources.syntax_checksums(files),
+        variables=_variables(sources.variables_read(), run),
+        launched=list(launched),
         words=sys.argv[1:] if program.file or program.arguments else None,
         submission_hash=_submission_hash(run),
         is_requeued=scheduled_job()[1] > 0 or bool(run.submission and STARTED_BEFORE in os.environ),
     )
+
+
+def _variables(names: Iterable[str], run: Run) -> dict[str, list[str]]:
+    """Return the `_spellings` of those variables that are settings."""
+    values = {experiment.VARIABLE + name: os.environ.get(name) for name in names}
+    return {
+        name: [] if value is None else _spellings(value, run)
+        for name, value in values.items()
+        if experiment.is_setting(name)
+    }
 
 
 def _submitted_variables(run: Run) -> dict[str, str]:
@@ -184,7 +202,11 @@ def accepted_patterns(may_change: Iterable[str]) -> list[str]:
 
 @unwatched_files()
 def judge(
-    path: Path, facts: Mapping[str, Any] | None, may_change: Sequence[str], loading: str = ""
+    path: Path,
+    facts: Mapping[str, Any] | None,
+    may_change: Sequence[str],
+    loading: str = "",
+    step: int | None = None,
 ) -> Admission:
     """Decide whether this start may continue the checkpoints in a directory. It writes nothing.
 
@@ -193,6 +215,7 @@ def judge(
         facts: The entries of the newest checkpoint, or None if there is none.
         may_change: The result of `accepted_patterns`.
         loading: See `experiment.describe_refusal`.
+        step: The step of that checkpoint, to compare with that of `note_finished`.
     """
     last = read_object(path / EXPERIMENT)
     if facts is None and not last:
@@ -201,7 +224,9 @@ def judge(
     saved = Experiment.from_facts(last if facts is None else facts)
     outputs = last.get("outputs", ())
     inputs = {name: checksum for name, checksum in saved.files.items() if name not in outputs}
-    saved = saved._replace(files=inputs)
+    end = last.get(_FINISHED)
+    is_finished = step is not None and isinstance(end, int) and step <= end
+    saved = saved._replace(files=inputs, is_finished=is_finished)
     # An old checkpoint also lists files that its script has never read.
     this = current_process(() if saved.former else saved.files)
     key = real_path(path), json.dumps(this.starts)
@@ -220,13 +245,13 @@ def judge(
         return Admission(decision, "", new_facts(saved.id))
     if facts is None:
         return Admission(Decision(may_change=may_change), "", new_facts())
-    details = _explain(decision, saved, this, saved_command(path, facts))
+    details = _explain(decision, saved, this)
     refusal = experiment.describe_refusal(path, decision.refused, details, loading)
     return Admission(decision, refusal, new_facts(saved.id))
 
 
-def _explain(decision: Decision, saved: Experiment, this: Process, command: str) -> str:
-    """Describe the differences of a start that is refused."""
+def _explain(decision: Decision, saved: Experiment, this: Process) -> str:
+    """Describe the differences of a start that is refused. Logs are public, so it has no values."""
     sentences = []
     if experiment.RUN in decision.refused:
         sentences.append(f"The run {this.run} is a copy of {saved.run}, or its original.")
@@ -234,16 +259,9 @@ def _explain(decision: Decision, saved: Experiment, this: Process, command: str)
         sentences.append(f"They were saved by the run {saved.run}.")
     if edited := [name for name in decision.refused if name in this.files]:
         sentences.append(f"They were saved with another version of {shortened(edited)}.")
-    if command and command != _command():
-        sentences.append(f"The command was `{command}`, and is now `{_command()}`.")
     if unknown := experiment.unknown_patterns(decision.may_change, saved, this):
         sentences.append(f"may_change names {', '.join(unknown)}, but there is no such setting.")
     return " ".join(sentences)
-
-
-def _command() -> str:
-    program = sources.current_program()
-    return shlex.join([program.name, *redact_words(program.arguments)])
 
 
 def _key(saved: Experiment) -> str:
@@ -270,11 +288,23 @@ def admit(directory: Path, decision: Decision, facts: Mapping[str, Any]) -> None
     now = Experiment.from_facts(facts)
     if before.id == now.id and before.run not in ("", now.run):
         log.warning("continuing %s, which was saved by the run %s", directory, before.run)
-    _name_experiment(directory, facts, last.get("outputs", ()))
-    line = json.dumps({"key": _key(now), "command": _command()})
+    end = last.get(_FINISHED) if before.id == now.id else None
+    _name_experiment(directory, {**facts, _FINISHED: end}, last.get("outputs", ()))
+    program = sources.current_program()
+    command = shlex.join([program.name, *redact_words(program.arguments)])
+    line = json.dumps({"key": _key(now), "command": command})
     with suppress(OSError):  # A full disk is for the save to report.
         append_line(directory / _COMMANDS, line, mode=0o600)
     atexit.register(_note_outputs, directory.absolute(), os.getpid())
+
+
+@unwatched_files()
+def note_finished(directory: Path, step: int) -> None:
+    """Record that the training in a directory has ended normally. Call it on rank 0."""
+    with suppress(CheckpointError):  # The other ranks would not know of the error.
+        last = read_object(directory / EXPERIMENT)
+        if last and last.get(_FINISHED) != step:
+            _name_experiment(directory, {**last, _FINISHED: int(step)}, last.get("outputs", ()))
 
 
 def _name_experiment(directory: Path, facts: Mapping[str, Any], outputs: Iterable[str]) -> None:

@@ -13,7 +13,7 @@ import json
 import os
 import re
 import shlex
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from enum import StrEnum
 from fnmatch import fnmatchcase
 from functools import cache
@@ -24,9 +24,13 @@ from hpc_dl.runs.identity import current_run
 
 #: Patterns for the settings that may differ from those of the checkpoint, separated by commas.
 MAY_CHANGE = "HPC_DL_MAY_CHANGE"
+#: The names of the variables of ``hpc-dl launch --env``, separated by commas.
+GIVEN_VARIABLES = "HPC_DL_GIVEN_VARIABLES"
 #: The entries of a checkpoint's facts that describe its experiment, and its files.
 EXPERIMENT_KEY = "experiment"
 SOURCES_KEY = "sources"
+#: The prefix with which the name of a variable is that of a setting.
+VARIABLE = "environment."
 #: The names of the settings other than options, variables and files.
 SCRIPT = "script"
 POSITIONAL = "positional"
@@ -45,6 +49,13 @@ _ROUNDS = 10_000
 _FORMER_ROUNDS = 50_000
 _OPTION = re.compile(r"(--[A-Za-z][\w.-]*)(?:=(.*))?|(-[A-Za-z])(.+)?", re.DOTALL)
 _ASSIGNMENT = re.compile(r"[+~]*([A-Za-z_][\w./@-]*=)([^=].*)", re.DOTALL)
+#: The variables of launchers and schedulers, which say where and how a job runs, not what it is.
+_PLACEMENT = re.compile(
+    r"(HPC_DL|SLURMD?|SBATCH|SRUN|PBS|LSB|LSF|FLUX|OAR|OMPI|PMIX?|PALS|MPI|I_MPI|MPT|MV2|JSM|UCX"
+    r"|HOROVOD|TORCHELASTIC|NCCL|TORCH_NCCL|GLOO|MASTER|JAX_COORDINATOR)_.*"
+    r"|((LOCAL|GROUP|NODE|ROLE|CROSS)_)?(RANK|WORLD_SIZE)|(LOCAL|CROSS)_SIZE|TF_CONFIG"
+    r"|.*_VISIBLE_DEVICES|ZE_AFFINITY_MASK|.*_NUM_THREADS|TMPDIR|HOSTNAME"
+)
 
 
 class Relation(StrEnum):
@@ -77,11 +88,6 @@ class Decision(NamedTuple):
     def refused(self) -> list[str]:
         """The changes that the user has not accepted."""
         return [name for name in self.changes if not self.accepts(name)]
-
-    @property
-    def may_load(self) -> bool:
-        """Whether the start may load the checkpoint, as another script may to evaluate it."""
-        return self.start != Relation.REFUSED or SCRIPT in self.changes
 
     def with_change(self, name: str) -> "Decision":
         """Add a difference that only the user can accept, because no restart explains it."""
@@ -118,6 +124,11 @@ class Experiment(NamedTuple):
     run: str = ""
     run_id: str = ""
     former: Former | None = None
+    syntax: Mapping[str, int] = {}
+    variables: Mapping[str, Sequence[str]] | None = None
+    """The digests of `Process.variables`. Up to 0.7, neither these nor ``--env`` were stored."""
+    is_finished: bool = False
+    """Whether its training has ended normally. The checkpoint itself does not say that."""
 
     @classmethod
     def from_facts(cls, facts: Mapping[str, Any]) -> "Experiment":
@@ -155,7 +166,7 @@ class Experiment(NamedTuple):
 
 
 #: The fields of an `Experiment` that are stored under `EXPERIMENT_KEY`.
-_STORED = ("id", "script", "salt", "settings", "starts", "submitted")
+_STORED = ("id", "script", "salt", "settings", "starts", "submitted", "syntax", "variables")
 
 
 class Process(NamedTuple):
@@ -164,8 +175,8 @@ class Process(NamedTuple):
     script: str
     """The script's file name."""
     settings: Mapping[str, Sequence[str]] = {}
-    """Each argument, submitted variable and array index: as it is, and then without the job's ID
-    and temporary paths if it has any."""
+    """Each argument, given variable and array index: as it is, and then without the job's ID and
+    temporary paths if it has any."""
     files: Mapping[str, int] = {}
     """The checksums of the code and the configuration files."""
     starts: Mapping[str, str] = {}
@@ -174,6 +185,12 @@ class Process(NamedTuple):
     """The last job that ``hpc-dl submit`` or ``resume`` has queued, if they run this start."""
     run: str = ""
     run_id: str = ""
+    syntax: Mapping[str, int] = {}
+    """The checksums of the syntax trees of the Python files."""
+    variables: Mapping[str, Sequence[str]] = {}
+    """Like `settings`, the variables that the code reads. One that is unset has no value."""
+    launched: Collection[str] = ()
+    """The names of the `settings` that come from ``hpc-dl launch --env``."""
     # The remaining fields are compared only with a `Former`.
     words: Sequence[str] | None = None
     """The command line's arguments, or None if they configure no training."""
@@ -182,9 +199,19 @@ class Process(NamedTuple):
 
     def stored(self, identity: str, salt: str) -> Experiment:
         """Return the description of this start for a checkpoint of the experiment ``identity``."""
-        digests = {name: _digests(values, salt) for name, values in self.settings.items()}
-        described = Experiment(identity, self.script, salt, digests, self.starts, self.submitted)
-        return described._replace(files=self.files, run=self.run, run_id=self.run_id)
+        return Experiment(
+            id=identity,
+            script=self.script,
+            salt=salt,
+            settings={name: _digests(values, salt) for name, values in self.settings.items()},
+            starts=self.starts,
+            submitted=self.submitted,
+            files=self.files,
+            run=self.run,
+            run_id=self.run_id,
+            syntax=self.syntax,
+            variables={name: _digests(values, salt) for name, values in self.variables.items()},
+        )
 
 
 def decide(
@@ -236,11 +263,35 @@ def differences(saved: Experiment, this: Process) -> list[str]:
     if saved.former is not None:
         names += _former_differences(saved.former, this) if saved.script else []
     else:
-        for name in {**this.settings, **saved.settings}:
-            digests = _digests(this.settings.get(name, ()), saved.salt)
-            if set(digests).isdisjoint(saved.settings.get(name, ())):
-                names.append(name)
-    return names + [name for name, x in this.files.items() if saved.files.get(name, x) != x]
+        names += _different_settings(saved, this)
+    for name, checksum in this.files.items():
+        is_same_code = name in saved.syntax and saved.syntax[name] == this.syntax.get(name)
+        if saved.files.get(name, checksum) != checksum and not is_same_code:
+            names.append(name)
+    return names
+
+
+def _different_settings(saved: Experiment, this: Process) -> list[str]:
+    names = [x for x in this.settings if saved.variables is not None or x not in this.launched]
+    names += saved.settings
+    # A variable may hold something as fleeting as a port, which must not cost any training.
+    if saved.is_finished and saved.variables:
+        names += [name for name in this.variables if name in saved.variables]
+    # A variable is the same whether it is given or exported.
+    old = {**(saved.variables or {}), **saved.settings}
+    new = {**this.variables, **this.settings}
+    different = []
+    for name in filter(is_setting, dict.fromkeys(names)):
+        before = set(old.get(name, ()))
+        now = _digests(new.get(name, ()), saved.salt)
+        if (before or now) and before.isdisjoint(now):
+            different.append(name)
+    return different
+
+
+def is_setting(name: str) -> bool:
+    """Return False for the name of a variable that belongs to a launcher or a scheduler."""
+    return not (name.startswith(VARIABLE) and _PLACEMENT.fullmatch(name.removeprefix(VARIABLE)))
 
 
 def _former_differences(saved: Former, this: Process) -> list[str]:
@@ -309,7 +360,7 @@ def _matches(name: str, pattern: str) -> bool:
 def unknown_patterns(may_change: Iterable[str], saved: Experiment, this: Process) -> list[str]:
     """Return the patterns that match no setting of a checkpoint or of a start."""
     names = [SCRIPT, MODEL, FIT, BREAK, ARRAY_INDEX, *saved.settings, *saved.files]
-    names += [*this.settings, *this.files]
+    names += [*this.settings, *this.files, *this.variables]
     return [x for x in may_change if not any(_matches(name, x) for name in names)]
 
 
@@ -322,15 +373,16 @@ def describe_refusal(
         path: Their directory.
         names: The settings that differ, and that the user has not accepted.
         details: Sentences about these settings.
-        loading: The call that loads their weights, unless a ``Checkpointer`` has saved them.
+        loading: The call that loads their weights, if it is not that of `load` with ``model``.
     """
     path = os.fspath(path)
-    loading = loading or f"hpc_dl.checkpoint.load({path!r}, model=model) before restore() or fit()"
+    loading = loading or f"hpc_dl.checkpoint.load({path!r}, model=model)"
     return (
         f"{path} holds the checkpoints of another experiment, which differs in "
         f"{', '.join(names)}.{details and ' '}{details}\n"
         f"- To train from the start, use another directory, such as {path + '-2'!r}.\n"
-        f"- To start from these weights, use another directory, and call {loading}.\n"
+        f"- To evaluate these weights, call {loading} instead of resuming. To start from them, "
+        "make that call first, and use another directory.\n"
         f"- To continue that experiment with these changes, {how_to_accept(names)}"
     )
 

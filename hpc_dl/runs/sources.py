@@ -15,6 +15,7 @@ from hpc_dl.core.file_events import unwatched_files
 from hpc_dl.runs import inputs
 from hpc_dl.runs.identity import named_path
 from hpc_dl.runs.inputs import CONFIGURATION
+from hpc_dl.runs.syntax import Syntax, parse
 
 #: The most modules, and the most configuration files. Every manifest lists them.
 _MAX_FILES = 250
@@ -29,6 +30,11 @@ class Program(NamedTuple):
     file: str | None
     """None in an interactive session, which has no project."""
     arguments: Sequence[str]
+
+
+class _Source(NamedTuple):
+    checksum: int
+    syntax: Syntax | None
 
 
 #: Replaces the command line in the ranks of ``hpc_dl.run``, whose own says nothing.
@@ -64,6 +70,24 @@ def source_checksums(also: Iterable[str] = ()) -> dict[str, int]:
     Args:
         also: The names of further files, which the script may not have read yet.
     """
+    return {name: file.checksum for name, file in _sources(also).items()}
+
+
+@unwatched_files()
+def syntax_checksums(also: Iterable[str] = ()) -> dict[str, int]:
+    """Return the checksum of the syntax tree of each Python file among `source_checksums`."""
+    return {name: file.syntax.checksum for name, file in _sources(also).items() if file.syntax}
+
+
+@unwatched_files()
+def variables_read() -> list[str]:
+    """Return the environment variables that the script's own modules read by a literal name."""
+    return sorted(
+        {x for file in _sources(()).values() if file.syntax for x in file.syntax.variables}
+    )
+
+
+def _sources(also: Iterable[str]) -> dict[str, _Source]:
     program = current_program()
     if program.file is None:
         return {}
@@ -73,8 +97,7 @@ def source_checksums(also: Iterable[str] = ()) -> dict[str, int]:
     paths += [os.path.join(home, x) for x in also if x.endswith((*CONFIGURATION, ".py"))]
     outputs = written_files()
     named = {_name(path, home): path for path in paths}
-    checksums = {name: _checksum(path) for name, path in named.items() if name not in outputs}
-    return {name: checksum for name, checksum in checksums.items() if checksum is not None}
+    return {name: x for name, path in named.items() if name not in outputs and (x := _read(path))}
 
 
 def written_files(outside: Path | None = None) -> set[str]:
@@ -105,11 +128,12 @@ def _name(path: str, home: str) -> str:
 
 
 @cache
-def _checksum(path: str) -> int | None:
+def _read(path: str) -> _Source | None:
     """Read a file only once, because later edits do not reach the running script."""
     with suppress(OSError):
         if os.path.isfile(path) and os.path.getsize(path) <= _MAX_BYTES:
-            return zlib.crc32(Path(path).read_bytes())
+            content = Path(path).read_bytes()
+            return _Source(zlib.crc32(content), parse(content) if path.endswith(".py") else None)
     return None
 
 

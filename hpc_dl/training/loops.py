@@ -6,7 +6,7 @@ from numbers import Integral
 from typing import Any
 
 from hpc_dl.core.collective_calls import calls
-from hpc_dl.errors import CheckpointError, OptionError
+from hpc_dl.errors import OptionError
 
 
 class Loops:
@@ -24,8 +24,6 @@ class Loops:
         """The loaders and samplers whose loops were running at the last step of this epoch."""
         self._ended = weakref.WeakSet[Any]()
         """Those of the earlier loops of this epoch."""
-        self.refusal = ""
-        """Why this start may not train on what it has restored, or ""."""
         self.is_unfinished = False
         """Whether the last step belongs to a ``loader.epochs()`` that has not run out."""
         self.is_over = False
@@ -71,15 +69,6 @@ class Loops:
         return loader in self._ended or (
             loader in self._stepped and running.isdisjoint(self._stepped)
         )
-
-    def begin_training(self) -> None:
-        """Refuse another experiment's checkpoint, which may leave no step to be refused in.
-
-        Raises:
-            CheckpointError: This start may only load the checkpoint.
-        """
-        if self.refusal:
-            raise CheckpointError(self.refusal)
 
     def end_training(self) -> None:
         """Report that a ``loader.epochs()`` has run out. Collective if it has taken steps."""

@@ -5,10 +5,9 @@ import os
 import sys
 import threading
 import time
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, SupportsIndex
 
-from hpc_dl.cluster.launcher_env import NEW_RUN_DIR, RUN_DIR, find_place
+from hpc_dl.cluster.launcher_env import find_place
 from hpc_dl.comm import abort as job_abort
 from hpc_dl.core.lazy import is_instance
 from hpc_dl.errors import Interrupted
@@ -80,8 +79,9 @@ def reporter() -> "Reporter":
         found.follow_ranks(rank, size)
         return found
     from hpc_dl.observe.reporter import Reporter  # Only scripts that report need its libraries.
+    from hpc_dl.runs import default_run
 
-    found = _reporters[key] = Reporter(_run_folder(), rank, size, _BEGIN)
+    found = _reporters[key] = Reporter(default_run.directory(), rank, size, _BEGIN)
     if not _reporters.keys() - {key}:
         job_abort.track_exit()
         atexit.register(_close, os.getpid())
@@ -90,12 +90,6 @@ def reporter() -> "Reporter":
 
         name_run_folder(world.comm, found.recorder.folder)
     return found
-
-
-def _run_folder() -> Path | None:
-    """Return the run directory that the launcher has set, or None."""
-    named = os.environ.get(RUN_DIR) or os.environ.get(NEW_RUN_DIR)
-    return Path(named) if named else None
 
 
 def _close(process: int) -> None:

@@ -20,14 +20,15 @@ import os, sys
 from hpc_dl import world
 from hpc_dl.checkpoint import Checkpointer, CheckpointError
 
-if "RANKS" in os.environ:
+given = dict(os.environ)  # A read by a literal name would make these variables settings.
+if "RANKS" in given:
     world.init_framework()
 state = {"steps": 0}
-options = {"every_steps": 1, "async_save": False, "node_local": os.environ.get("LOCAL")}
-with Checkpointer(os.environ.get("DIRECTORY", "checkpoints"), **options) as checkpoint:
+options = {"every_steps": 1, "async_save": False, "node_local": given.get("LOCAL")}
+with Checkpointer(given.get("DIRECTORY", "checkpoints"), **options) as checkpoint:
     checkpoint.track(state=state).restore()
     print("restored", state["steps"], flush=True)
-    for action in os.environ.get("ACTIONS", "").split():
+    for action in given.get("ACTIONS", "").split():
         if action == "wait":
             print("waiting", flush=True)
             input()

@@ -24,12 +24,12 @@ from hpc_dl.checkpoint.divergence.buffers import BufferSlot
 from hpc_dl.checkpoint.divergence.local_gradients import LocalGradients
 from hpc_dl.checkpoint.divergence.spikes import Jump, SpikeDetector
 from hpc_dl.checkpoint.ranks.coordination import all_maxima
-from hpc_dl.cluster.launcher_env import NEW_RUN_DIR, RUN_DIR
 from hpc_dl.core.arrays import host_view, is_device_tensor
 from hpc_dl.core.arrays.convert import is_keras_variable
 from hpc_dl.errors import OptionError, TrainingDivergedError
 from hpc_dl.observe.divergence import Divergence, record_divergence
 from hpc_dl.observe.write_queue import write_queue
+from hpc_dl.runs import default_run
 from hpc_dl.world import Group
 
 log = logging.getLogger("hpc_dl.checkpoint")
@@ -441,8 +441,8 @@ class DivergenceMonitor:
         gradient do, and a small loss or gradient does not mean that the next one will be small."""
         self.on_loss: Callable[[int, float], object] | None = None
         """Receives each step's number and finite loss, once that has reached the host."""
-        run = os.environ.get(RUN_DIR) or os.environ.get(NEW_RUN_DIR)
-        self.folders = [*folders, *([Path(run)] if run else [])]
+        run = default_run.directory()
+        self.folders = [*folders, *([run] if run else [])]
         self.local: Divergence | None = None
         """The divergence in this rank's own parameters, if any."""
         self.agreed: Divergence | None = None

@@ -134,8 +134,6 @@ class Constants:
                 lose its place in the data.
         """
         decision = resume.decision
-        if resume.only_reads:
-            return []
         self._check_classes(resume.settings)
         recorded_size = resume.settings.get("ranks", resume.saved_size)
         ratio = self._own["ranks"] / recorded_size

@@ -21,11 +21,6 @@ class Resume(NamedTuple):
     is_elastic: bool
 
     @property
-    def only_reads(self) -> bool:
-        """Whether this start may not save, so that it cannot spoil the run."""
-        return self.decision.start == Relation.REFUSED
-
-    @property
     def may_gain_state(self) -> bool:
         """Whether the script has changed, by an accepted change or before a restart."""
         start = self.decision.start
@@ -39,4 +34,4 @@ class Resume(NamedTuple):
 
     def accepts_loss(self, name: str) -> bool:
         """Return whether the user accepts an inexact resume. A wildcard does not suffice."""
-        return self.only_reads or self.is_elastic or name in self.decision.may_change
+        return self.is_elastic or name in self.decision.may_change

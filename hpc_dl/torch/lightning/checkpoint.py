@@ -170,7 +170,6 @@ class _CheckpointedFit:
         self._checkpoint.saves_start = False  # The Trainer has no optimizers or loaders yet.
         with part.reading():
             self._checkpoint.restore()
-        self._checkpoint._check_experiment()  # A finished `fit` takes no step, and saves nothing.
         part.decision = self._checkpoint._session.directory.decision
         self._needs_first_save = self._checkpoint.policy.rolls_back and not part.saved
         loop = trainer.fit_loop

@@ -38,7 +38,7 @@ from hpc_dl.core.step_clock import clock
 from hpc_dl.errors import CheckpointError, Interrupted, OptionError, TrainingDivergedError
 from hpc_dl.observe.divergence import Divergence
 from hpc_dl.observe.write_queue import write_queue
-from hpc_dl.runs.admission import accepted_patterns
+from hpc_dl.runs.admission import accepted_patterns, note_finished
 from hpc_dl.runs.sweep_task import current_task
 from hpc_dl.torch.trainer_constants import TrainerConstants
 from hpc_dl.torch.transformers.checkpoints import (
@@ -204,7 +204,7 @@ class CheckpointCallback(TrainerCallback):
         self._resumption = Resumption(trainer, checkpoint)
         self._release_trainer()  # An exception may have ended the previous call.
         if not self._is_rewinding:  # Otherwise, a stop signal may be pending.
-            self._open(Path(args.output_dir))
+            self._open(Path(args.output_dir), resumes=checkpoint is not None)
         self._resume_constants(checkpoint)
         self._steps = TrainerSteps(trainer)
         self._monitor.reset(state.global_step)
@@ -232,7 +232,7 @@ class CheckpointCallback(TrainerCallback):
             self._watcher.__exit__(None, None, None)
             raise
 
-    def _open(self, folder: Path) -> None:
+    def _open(self, folder: Path, resumes: bool) -> None:
         """Start watching for divergence and for stop signals."""
         if (task := current_task()) is not None:  # Fail now, rather than at the first save.
             path = Path(real_path(folder))
@@ -244,7 +244,7 @@ class CheckpointCallback(TrainerCallback):
                 )
         own = checkpoint_folder(self._trainer).parent  # Each trial of a search has its own.
         parameters = self._trainer.model.parameters()
-        self._decision, self._facts = admit(own, parameters, self._may_change)
+        self._decision, self._facts = admit(own, parameters, self._may_change, resumes)
         self._monitor = DivergenceMonitor(
             lambda: self._trainer.model.named_parameters(),
             current().group,
@@ -478,7 +478,10 @@ class CheckpointCallback(TrainerCallback):
         self._run.release()
         self._release_trainer()
         self._resumption = None
-        end_stage(checkpoint_folder(self._trainer).parent, self._trainer.model, [state.max_steps])
+        folder = checkpoint_folder(self._trainer).parent
+        end_stage(folder, self._trainer.model, [state.max_steps])
+        if hvd.rank() == 0:
+            note_finished(folder, state.global_step)
         if not args.load_best_model_at_end:  # which has replaced the parameters
             self._monitor.agree(state.global_step)
         write_queue.flush()

@@ -14,7 +14,7 @@ from hpc_dl.checkpoint.script_checks.constants import _flattened
 from hpc_dl.checkpoint.storage.directory import CheckpointDirectory
 from hpc_dl.comm import run_threads
 from hpc_dl.data import ShardedSampler
-from hpc_dl.runs.experiment import SCRIPT, Decision, Relation
+from hpc_dl.runs.experiment import Decision, Relation
 
 SAMPLES = 32
 SCHEDULES = {
@@ -108,12 +108,6 @@ def test_a_restart_keeps_the_saved_constants_and_remembers_them(tmp_path, start_
     with pytest.raises(CheckpointError, match="T_max from 8 to 16"):
         run(tmp_path / "run", 8, length=16)
     assert run(tmp_path / "run", 8) == control[6:]
-
-
-def test_another_script_compares_nothing(tmp_path, monkeypatch):
-    train(tmp_path, 4)
-    monkeypatch.setattr(CheckpointDirectory, "decision", Decision(Relation.REFUSED, [SCRIPT]))
-    assert train(tmp_path, 4, lr=0.5) == []
 
 
 def test_a_new_rate_keeps_the_reductions_of_a_plateau(tmp_path):

@@ -12,10 +12,10 @@ from random import Random
 
 import pytest
 
-from hpc_dl.checkpoint import Checkpointer, CheckpointError
+from hpc_dl.checkpoint import Checkpointer, CheckpointError, load
 from hpc_dl.errors import OptionError
 from hpc_dl.launch.rank import lightning_checkpoints
-from hpc_dl.runs import admission, experiment, inputs, sources
+from hpc_dl.runs import admission, experiment, inputs, sources, syntax
 from hpc_dl.runs.experiment import Experiment, Process, Relation, by_name, decide
 
 pytestmark = pytest.mark.system
@@ -29,14 +29,14 @@ def project(tmp_path, monkeypatch):
     monkeypatch.setattr(experiment, "_ROUNDS", 1)
 
 
-def train(command="train.py", step=None, variables="", reads=(), **options):
+def train(command="train.py", step=None, variables="", reads=(), fails=False, **options):
     """Train for one step as a new process would; return the resumed step and the kind of start."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(sys, "argv", shlex.split(command))
         patch.setattr(inputs, "read", {})
         patch.setattr(inputs, "written", set())
         patch.setattr(admission, "_predecessors", {})
-        sources._checksum.cache_clear()
+        sources._read.cache_clear()
         for assignment in variables.split():
             patch.setenv(*assignment.split("="))
         for file in reads:
@@ -45,6 +45,9 @@ def train(command="train.py", step=None, variables="", reads=(), **options):
             done = checkpoint.restore(step) or 0
             if "--finished" not in command:
                 checkpoint.save(done + 1)
+            if fails:
+                checkpoint.wait()
+                raise KeyboardInterrupt
             return done, checkpoint._decision.start
 
 
@@ -129,7 +132,7 @@ def test_only_the_first_training_of_the_same_job_is_a_restart(kind, saves, caplo
     for count in (0, 1):  # Restarting a job that was refused does not help it.
         with pytest.raises(CheckpointError, match="--date"):
             train("train.py --date 2", variables=start(2, count))
-    Path("train.py").write_text("# edited")
+    Path("train.py").write_text("edited = True")
     assert train(f"train.py --date 2 {saves}", variables=start(1, 1)) == (1, Relation.RESTART)
     assert "differs in --date" in caplog.text
     assert "train.py" in caplog.text
@@ -146,14 +149,16 @@ def test_a_job_that_is_requeued_before_its_first_save_keeps_its_place():
     assert train(command, None, "SLURM_JOB_ID=2 SLURM_RESTART_COUNT=2") == (1, Relation.RESTART)
 
 
-@pytest.mark.parametrize(("command", "step"), [("evaluate.py", None), ("train.py --test", 1)])
-def test_another_script_or_a_named_step_may_load_but_not_save(command, step):
+@pytest.mark.parametrize("step", [None, 1])
+@pytest.mark.parametrize(("command", "name"), [("copy.py", "script"), ("train.py -t", "-t")])
+def test_another_experiment_loads_and_does_not_restore(command, name, step):
     train()
     before = files()
-    assert train(f"{command} --finished", step) == (1, Relation.REFUSED)
-    with pytest.raises(CheckpointError, match="another experiment"):
-        train(command, step)
+    with pytest.raises(CheckpointError, match=r"call hpc_dl.checkpoint.load\('/.*/checkpoints', "):
+        train(f"{command} --finished", step)
+    assert load("checkpoints", step=step, state={"loss": 0.0}) == 1
     assert files() == before
+    assert train(command, step, may_change=[name]) == (1, Relation.ACCEPTED)
 
 
 def test_a_directory_with_only_a_result_belongs_to_its_experiment():
@@ -188,12 +193,97 @@ def test_an_unknown_name_is_reported_only_with_a_difference():
 )
 def test_an_edit_counts_if_the_script_has_read_the_file(file, is_read, counts):
     Path(file).parent.mkdir(parents=True, exist_ok=True)
-    Path(file).write_text("# first")
+    Path(file).write_text("x = 1")
     train("train.py --with=other/named.json", reads=[file] * is_read)
-    Path(file).write_text("# second")
+    Path(file).write_text("x = 2")
     # The second start need not have read it yet.
     start = train("train.py --with=other/named.json", may_change=[file])[1]
     assert start == (Relation.ACCEPTED if counts else Relation.EQUAL)
+
+
+CODE = '''\
+"""Train."""
+from os import environ
+def rate(step, *, base=0.1):
+    """Return the rate."""
+    match step:
+        case None: return f"{base:>{step}.2f}", u"é", {**environ}, 0, b""
+'''
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "is_equal"),
+    [
+        ("Train.", "Fit.", True),
+        ('    """Return the rate."""\n', "    # Monday\n\n", True),
+        ("base=0.1", "\n    base=(1e-1),\n", True),
+        ('u"é"', "'\\xe9'", True),
+        ("0.1", "0.2", False),
+        ("None", "False", False),
+        (", 0,", ", False,", False),
+        (", 0,", ", None,", False),
+        ('b""', '""', False),
+        ("*, ", "", False),
+        ("def ", "df ", False),
+    ],
+)
+def test_python_files_are_compared_by_their_syntax(old, new, is_equal):
+    Path("train.py").write_text(CODE)
+    train()
+    Path("train.py").write_text(CODE.replace(old, new))
+    assert train(may_change=["*.py"]) == (1, Relation.EQUAL if is_equal else Relation.ACCEPTED)
+
+
+def test_the_checksum_of_a_syntax_tree_is_the_same_in_every_python():
+    assert syntax.parse(CODE.encode()).checksum == 2526375583
+
+
+@pytest.mark.parametrize(
+    ("code", "is_compared"),
+    [
+        ("os.environ['SEED']", True),
+        ("os.environ.get('SEED', 0)", True),
+        ("environ.setdefault('SEED', '0')", True),
+        ("getenv('SEED')", True),
+        ("'SEED' in os.environ", True),
+        ("os.environ['SEED'] = '0'", False),
+        ("options.get('SEED')", False),
+        ("os.environ['RANK'], os.environ['CUDA_VISIBLE_DEVICES']", False),
+    ],
+)
+def test_a_finished_run_compares_the_variables_that_its_code_reads(code, is_compared):
+    Path("train.py").write_text(code)
+    train(variables="SEED=hush1 CUDA_VISIBLE_DEVICES=0")
+    assert not [path for path, content in files().items() if b"hush" in content]
+    assert train(variables="SEED=hush1") == (1, Relation.EQUAL)
+    if not is_compared:
+        assert train(variables="SEED=2 CUDA_VISIBLE_DEVICES=1") == (2, Relation.EQUAL)
+        return
+    for variables in ("SEED=2", ""):
+        with pytest.raises(CheckpointError, match=r"differs in environment\.SEED\."):
+            train(variables=variables)
+    assert train(variables="HPC_DL_MAY_CHANGE=environment.SEED") == (2, Relation.ACCEPTED)
+    assert train() == (3, Relation.EQUAL)
+
+
+def test_an_unfinished_run_continues_whatever_variables_its_code_reads():
+    Path("train.py").write_text("os.environ['PORT']")
+    train(variables="PORT=1")
+    with pytest.raises(KeyboardInterrupt):  # It trains on after its end.
+        train(variables="PORT=1", fails=True)
+    assert train(variables="PORT=2") == (2, Relation.EQUAL)
+
+
+def test_the_variables_of_launch_are_compared_before_the_end_too():
+    Path("train.py").write_text("os.environ['SEED']")
+    given = f"{experiment.GIVEN_VARIABLES}=SEED,NCCL_DEBUG"
+    with pytest.raises(KeyboardInterrupt):
+        train(variables=f"{given} SEED=1 NCCL_DEBUG=INFO", fails=True)
+    for variables in (f"{given} SEED=2", "SEED=2", ""):
+        with pytest.raises(CheckpointError, match=r"differs in environment\.SEED\."):
+            train(variables=variables)
+    assert train(variables="SEED=1") == (1, Relation.EQUAL)
+    assert train(variables=f"{given} SEED=1") == (2, Relation.EQUAL)
 
 
 SCRIPT = """
@@ -285,8 +375,9 @@ def test_only_the_owner_sees_the_values_of_arguments():
         lightning_checkpoints.reserve(Path("checkpoints"))
     (private,) = [path for path, content in files().items() if b"hush" in content]
     assert private.stat().st_mode & 0o777 == 0o600
-    with pytest.raises(CheckpointError, match=r"The command was `train.py hush1 --auth hush2"):
-        train()
+    with pytest.raises(CheckpointError, match="--auth") as refusal:
+        train("train.py --key hush6")
+    assert "hush" not in str(refusal.value)
 
 
 # --- checkpoints of earlier releases --------------------------------------------------------
@@ -323,6 +414,14 @@ def test_an_old_checkpoint_is_compared_by_what_it_has(facts, command, changes):
     this = process(command, files={"train.py": 1})
     this.settings.update({"environment.LR": ["1"], "SLURM_ARRAY_TASK_ID": ["1"]})
     assert decide(saved, this).changes == changes
+
+
+def test_a_checkpoint_of_0_7_does_not_know_the_variables_of_launch():
+    facts = process("train.py --lr 1").stored("id", "salt").facts()
+    del facts["experiment"]["variables"], facts["experiment"]["syntax"]
+    this = process("train.py --lr 1", launched=["environment.SEED"])
+    this.settings["environment.SEED"] = ["1"]
+    assert decide(Experiment.from_facts(facts), this).start == Relation.EQUAL
 
 
 def test_the_restart_of_an_old_run_is_not_refused():

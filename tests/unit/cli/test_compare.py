@@ -101,6 +101,15 @@ def test_groups_have_the_statistics_of_their_finished_runs(seed):
         assert float(row["f1_std"]) == pytest.approx(statistics.stdev(best[row["lr"]]))
 
 
+def test_only_the_owner_reads_the_files_that_show_arguments():
+    make_run("runs/a", ["--auth", "hush"])
+    Path("old.csv").touch(0o644)
+    for option, name in (("--csv", "old.csv"), ("--csv", "new.csv"), ("--plot", "new.svg")):
+        assert call("compare", "runs", option, name).exit_code == 0
+        assert Path(name).stat().st_size
+        assert Path(name).stat().st_mode & 0o777 == 0o600
+
+
 def test_an_evaluation_keeps_the_arguments_of_the_training():
     for seed, lr in enumerate("112"):
         run = make_run(f"runs/{seed}", ["--lr", lr, "--seed", str(seed), "--batch", "8"])

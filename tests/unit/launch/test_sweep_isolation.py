@@ -84,7 +84,7 @@ def test_checkpoints_of_another_command_are_refused_unless_they_are_shared(
     become(None, None, "base", "--pretrain")
     train("saved", 0.5)
     become(0, 0.1)
-    with pytest.raises(CheckpointError, match=r"`train.py --pretrain`.*HPC_DL_RUN_DIR"):
+    with pytest.raises(CheckpointError, match=r"differ in --lr, --pretrain,.*HPC_DL_RUN_DIR"):
         train("saved", 0.1)
     monkeypatch.setenv("HPC_DL_SHARED_PATHS", "other:saved")
     for index in range(2):
