@@ -13,6 +13,7 @@ from hpc_dl.checkpoint.format.tree import GENERATORS, GRADIENTS, OF_RANK
 from hpc_dl.checkpoint.ranks.coordination import Ranks, job_group, ranks_of
 from hpc_dl.checkpoint.restoring.restore import read_from_store
 from hpc_dl.checkpoint.restoring.state_loader import load_objects
+from hpc_dl.checkpoint.state import origin
 from hpc_dl.checkpoint.state.tracked import TrackedObjects
 from hpc_dl.checkpoint.storage.lookup import find_checkpoint
 from hpc_dl.checkpoint.store import Store
@@ -60,8 +61,8 @@ def load(
     Raises:
         OptionError: No object is given, or both ``name`` and ``step`` are.
         CheckpointError: The checkpoint or an object does not exist, in which case the message
-            lists those that do; a file is damaged; or an object does not match. Raised on every
-            rank.
+            lists those that do; it or a newer one is damaged; or an object does not match. Raised
+            on every rank.
     """
     if not things:
         raise OptionError("load() needs the objects to load, as in load(run, model=model)")
@@ -107,6 +108,7 @@ def _load(run: Path, wanted: int | str | None, tracked: TrackedObjects, ranks: R
         )
     found = found._replace(states=list(map(select, found.states)))
     load_objects(tracked, found, ranks.rank, ranks.size, run_on_ranks)
+    origin.note(found.facts or {}, found.step, is_loaded=True)
     if ranks.rank == 0:
         log.info("loaded %s from %s", ", ".join(tracked.by_name), folder)
     return found.step

@@ -303,8 +303,8 @@ class _StepReporter(Callback):
         # Without a sampler, `fit` can repeat the same batches only from the start of an epoch.
         checkpoint.holds_saves = checkpoint.policy.rolls_back and not checkpoint.shares_samples
         checkpoint.monitor.watch_gradients()
+        checkpoint.keeps_ranks = True  # This callback chooses when to admit new ones.
         if checkpoint.elastic is not None:
-            checkpoint.keeps_ranks = True  # This callback chooses when to admit new ones.
             self._members = checkpoint.elastic.members
 
     def on_epoch_begin(self, epoch: int, logs: dict[str, Any] | None = None) -> None:
