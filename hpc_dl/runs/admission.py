@@ -42,10 +42,9 @@ from hpc_dl.runs.identity import (
     Run,
     current_run,
     is_accepted,
-    is_copy,
-    is_inside,
     read_object,
     run_directory,
+    shares_with_copy,
 )
 from hpc_dl.runs.inputs import watch_configurations
 from hpc_dl.runs.run_files import SAVES, SUPERVISED_START
@@ -236,8 +235,7 @@ def judge(
     is_copied = (
         bool(this.run)
         and saved.run_id == this.run_id
-        and not is_inside(path, this.run)
-        and is_copy(Path(this.run), Path(saved.run), this.run_id)
+        and shares_with_copy(path, Path(this.run), Path(saved.run), this.run_id)
     )
     is_given = is_shared or is_accepted(path, saved.run)
     decision = experiment.decide(saved, this, may_change, admitted, is_given, is_copied)

@@ -19,8 +19,9 @@ from fnmatch import fnmatchcase
 from functools import cache
 from typing import Any, NamedTuple
 
+from hpc_dl.cluster.launcher_env import SUPERVISED_JOB
 from hpc_dl.core.redaction import redact_words
-from hpc_dl.runs.identity import current_run
+from hpc_dl.runs.identity import SBATCH, current_run
 
 #: Patterns for the settings that may differ from those of the checkpoint, separated by commas.
 MAY_CHANGE = "HPC_DL_MAY_CHANGE"
@@ -231,7 +232,7 @@ def decide(
         admitted: The `Process.starts` of the last training in the directory, even if it has not
             saved.
         is_given: Whether the user has handed the checkpoint to this start, whatever differs.
-        is_copy: Whether the two runs are copies of each other, and it lies outside of this one.
+        is_copy: Whether the two runs are copies of each other, and share it.
     """
     changes = differences(saved, this) + [RUN] * is_copy
     decision = Decision(Relation.EQUAL, changes, ["*"] if is_given else list(may_change))
@@ -391,8 +392,10 @@ def how_to_accept(names: Sequence[str], taker: str = "the Checkpointer or callba
     """Return the advice for accepting changes of these settings; ``taker`` has the argument."""
     variable = f"{MAY_CHANGE}={shlex.quote(','.join(names))}"
     run = current_run()
-    if run.submission:
-        resumed = os.path.dirname(run.path) if run.submission["template"] == "array" else run.path
+    is_supervised = SUPERVISED_JOB in os.environ and os.path.exists(os.path.join(run.path, SBATCH))
+    if run.submission or is_supervised:
+        is_task = run.submission.get("template") == "array"
+        resumed = os.path.dirname(run.path) if is_task else run.path
         how = f"run `hpc-dl resume {shlex.quote(resumed)} --set environment.{variable}`"
     else:
         how = f"set {variable}"

@@ -25,7 +25,7 @@ from hpc_dl.launch.slurm.record import Record
 from hpc_dl.launch.slurm.resources import parse_option
 from hpc_dl.launch.slurm.run_changes import RunChanges
 from hpc_dl.launch.snapshot import manifest, selection
-from hpc_dl.runs.experiment import MAY_CHANGE, POSITIONAL, VARIABLE, by_name
+from hpc_dl.runs.experiment import MAY_CHANGE, POSITIONAL, VARIABLE, by_name, is_setting
 from hpc_dl.runs.identity import SBATCH, named_path, read_object
 from hpc_dl.runs.inputs import CONFIGURATION
 from hpc_dl.runs.run_files import STARTS
@@ -254,7 +254,8 @@ def resume(
         # An edited line of the script replaces the option that the job had.
         lines = _directives(text) ^ _directives(batch.text)
         options, environment = _apply_settings(batch.options, given, [x for x, _ in lines])
-        accepted += [VARIABLE + name for name in environment]
+        accepted += filter(None, environment.pop(MAY_CHANGE, "").split(","))
+        accepted += [VARIABLE + name for name in environment if is_setting(VARIABLE + name)]
         batch = replace(
             batch,
             arguments=[*batch.arguments, *arguments],

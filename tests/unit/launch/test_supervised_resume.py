@@ -16,6 +16,7 @@ from click.testing import CliRunner
 from hpc_dl.cli import main
 from hpc_dl.launch.slurm import record
 from hpc_dl.launch.slurm.supervised_resume import find_arguments
+from hpc_dl.runs.experiment import how_to_accept
 
 SCRIPT = """\
 #!/bin/bash
@@ -121,6 +122,15 @@ def test_an_edit_is_refused_before_the_queue_until_it_is_accepted(user: User, na
     accepted = user.start_queued()["HPC_DL_MAY_CHANGE"].split(",")
     assert "*.py" in accepted
     assert ("-*" in accepted) == (name == "job.sh")
+
+
+def test_the_remedy_for_another_experiment_is_one_command(user: User) -> None:
+    with mock.patch.dict(os.environ, HPC_DL_RUN_DIR=user.start("7")["RUN"]):
+        assert "hpc-dl resume" not in how_to_accept(["--lr"])
+        os.environ["HPC_DL_SUPERVISED_JOB"] = "7"
+        advice = how_to_accept(["--lr", "a.py"])
+    user.call(*shlex.split(advice.split("`")[1])[1:])
+    assert user.start_queued()["HPC_DL_MAY_CHANGE"] == "--lr,a.py"
 
 
 def test_changes_that_the_script_would_ignore_are_refused(user: User) -> None:
