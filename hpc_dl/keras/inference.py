@@ -166,10 +166,10 @@ def predict(
             outputs are dropped.
         to: Write the outputs to this directory of Parquet files, instead of returning them. A job
             that is stopped or killed continues there, on any number of ranks. This needs arrays or
-            a ``PyDataset``.
+            a ``PyDataset``. Outputs of another checkpoint than this process's are computed again.
         verify: When continuing, compute one stored batch again, and refuse another result. Pass
             False if the model or the data is random.
-        may_change: The settings that may differ in a continuation, as for a ``Checkpointer``.
+        may_change: The settings that do not affect the outputs, and may differ in a continuation.
         **options: Keras 2's ``workers``, ``use_multiprocessing`` and ``max_queue_size``.
 
     Returns:

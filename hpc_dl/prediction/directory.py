@@ -26,6 +26,7 @@ from hpc_dl.checkpoint.format.files import (
     rename_folder,
     write_durably,
 )
+from hpc_dl.checkpoint.state import origin
 from hpc_dl.checkpoint.storage.lock import Lock
 from hpc_dl.cluster.launcher_env import real_path, scheduled_job
 from hpc_dl.core.file_events import unwatched_files
@@ -56,7 +57,7 @@ class _Found(NamedTuple):
     """The state in which rank 0 has found the directory."""
 
     manifest: dict[str, Any]
-    """The manifest of the earlier starts, or an empty one if they have stored no batch."""
+    """The manifest of the earlier starts; at most their number if none of their batches counts."""
     names: list[str]
     """The journals and Parquet files, in the order of their batches."""
     is_complete: bool
@@ -86,6 +87,8 @@ class Directory:
         self._layout = {**source.layout, "batches": source.batches}
         self._verify = verify
         self._may_change = admission.accepted_patterns(may_change)
+        self._harmless = list(may_change)
+        """Unlike ``HPC_DL_MAY_CHANGE``, the argument says that a setting affects no output."""
         self._lock: Lock | None = None
         self._verdict = admission.Admission(experiment.Decision(), "", {})
         self._found = _Found({}, [], False, "")
@@ -126,25 +129,47 @@ class Directory:
         """Lock the work directory unless the result is complete, and judge this start."""
         if not exists(self.path / MANIFEST):
             self._check_vacant()
-        if self._lock is None and (exists(self._work) or not exists(self.path / MANIFEST)):
-            self._check_work()
-            # In an elastic job, the lock may be that of a lost rank.
-            self._lock = Lock(self._work, *scheduled_job(), lost=self._found.lock)
+        if exists(self._work) or not exists(self.path / MANIFEST):
+            self._lock_work()
         is_complete = exists(self.path / MANIFEST)
         folder = self.path if is_complete else self._work / RESULT
         names = _list_pieces(folder) if is_complete else _list_pieces(self._work, folder)
         manifest = _read_manifest(folder / MANIFEST) if names or is_complete else {}
         where = self.path if is_complete else self._work
-        self._verdict = admission.judge(where, manifest.get("facts"), self._may_change)
+        self._verdict = admission.judge(
+            where, manifest.get("facts"), self._may_change, is_finished=is_complete
+        )
+        decision, refusal, facts = self._verdict
+        # A start that the Checkpointer has admitted must not fail at the end of its training.
+        if refusal and not origin.is_continued(manifest.get("checkpoint")):
+            script = experiment.Experiment.from_facts(facts)
+            edited = [x for x in script.files if Path(x).name == script.script]  # by that advice
+            names = list(dict.fromkeys([*decision.refused, *edited]))
+            raise _refusal(
+                where,
+                f"differs in {', '.join(decision.refused)}",
+                f"keep its batches, pass may_change={json.dumps(names)} to predict()",
+            )
+        if manifest and (changes := self._changes(manifest)):
+            log.warning("replacing %s, which differs in %s", where, ", ".join(changes))
+            self._verdict = admission.Admission(experiment.Decision(), "", facts)
+            return _Found({"starts": manifest["starts"]}, [], False, self._lock_work())
         if manifest and manifest["layout"] != self._layout:
             old, new = (_describe(x) for x in (manifest["layout"], self._layout))
             raise _refusal(where, f"had {old}, whereas this one has {new}")
-        if self._verdict.refusal:
-            refused = self._verdict.decision.refused
-            advice = experiment.how_to_accept(refused, "predict()")
-            raise _refusal(where, f"differs in {', '.join(refused)}", f"keep its batches, {advice}")
         token = "" if self._lock is None else self._lock.owner.token
         return _Found(manifest, names, is_complete, token)
+
+    def _changes(self, manifest: dict[str, Any]) -> list[str]:
+        """Return the differences that may affect the outputs, whatever one batch shows."""
+        decision, _, facts = self._verdict
+        changes = decision._replace(may_change=self._harmless).refused
+        if decision.start is experiment.Relation.RESTART:
+            # Only files can have been edited. An argument with the time would differ in each start.
+            changes = [name for name in changes if name in facts[experiment.SOURCES_KEY]]
+        if origin.current() not in (None, manifest.get("checkpoint")):
+            changes.append("the checkpoint")
+        return changes
 
     def _check_vacant(self) -> None:
         if exists(self.path) and (not self.path.is_dir() or _list(self.path)):
@@ -158,14 +183,18 @@ class Directory:
                 "the working directory; name a new directory within it"
             )
 
-    def _check_work(self) -> None:
-        """Refuse a directory of the user's, because the work directory is removed in the end."""
-        names = _list(self._work)
-        if names and not any(re.fullmatch(r"lock(\.\d+|-[0-9a-f]{16})", x) for x in names):
-            raise CheckpointError(
-                f"predict(to=...) works in {self._work}, which holds other files; move it away, or "
-                "name another directory"
-            )
+    def _lock_work(self) -> str:
+        """Lock the work directory unless it is the user's, and return the lock's token."""
+        if self._lock is None:
+            names = _list(self._work)
+            if names and not any(re.fullmatch(r"lock(\.\d+|-[0-9a-f]{16})", x) for x in names):
+                raise CheckpointError(
+                    f"predict(to=...) works in {self._work}, which holds other files; move it "
+                    "away, or name another directory"
+                )
+            # In an elastic job, the lock may be that of a lost rank.
+            self._lock = Lock(self._work, *scheduled_job(), lost=self._found.lock)
+        return self._lock.owner.token
 
     def _scan(self) -> list[Piece]:
         """Return this rank's part of the stored pieces."""
@@ -257,6 +286,8 @@ class Directory:
             admission.report_changes(self.path, decision)
             log.info("%s is already complete", self.path)
             return
+        if not self._found.names:
+            self._remove_outdated()
         admission.admit(self._work, decision, facts)
         manifest = {
             "format": FORMAT,
@@ -264,6 +295,7 @@ class Directory:
             "seed": self.seed,
             "starts": self._start,
             "outputs": kinds,
+            "checkpoint": origin.current(),
             "facts": facts,
         }
         make_folder(self._work / RESULT)
@@ -271,6 +303,16 @@ class Directory:
         if self._pieces:
             stored = self._batches - sum(map(len, self.missing))
             log.info("continuing %s after %d of %d batches", self.path, stored, self._batches)
+
+    def _remove_outdated(self) -> None:
+        """Remove the batches of earlier starts, while their manifest still describes them."""
+        if exists(self.path / MANIFEST):
+            remove_folder(self._work / RESULT)
+            rename_folder(self.path, self._work / RESULT)
+        for folder in (self._work, self._work / RESULT):
+            for name in _list(folder):
+                if _JOURNAL.fullmatch(name) or _PARQUET.fullmatch(name):
+                    remove_file(folder / name)
 
     def note_progress(self) -> None:
         """Tell the launcher or supervisor, on rank 0, that a restart would get further. Local."""

@@ -15,6 +15,7 @@ import numpy as np
 import xxhash
 
 from hpc_dl import world
+from hpc_dl.checkpoint.checkpointer import resuming_checkpointers
 from hpc_dl.checkpoint.scheduling.save_scheduler import is_limit_extended, steps_to_next_exchange
 from hpc_dl.checkpoint.scheduling.stop import Reason, StopWatcher, active_watcher, exit_stopped
 from hpc_dl.cluster.launcher_env import find_deadline
@@ -168,6 +169,13 @@ class _Run:
         self._copier = copier
         self._directory = directory
         self._watcher = watcher
+        # Those that have not trained may have been garbage collected on only some ranks.
+        self._training = [
+            x
+            for x in resuming_checkpointers()
+            if x._session.group is team.group and (x._has_stepped or x._epoch is not None)
+        ]
+        """The open checkpointers whose steps a stop must not lose."""
         self._batches = source.batches if isinstance(source, Indexed) else None
         self._gathering = Gathering(team)
         self._keep = self._gathering.add
@@ -353,7 +361,11 @@ class _Run:
                 writer = self._directory.writer
                 writer.check()
                 has_stored = bool(writer.pieces)
-                reason = self._watcher.reason_to_stop(writer.seconds, self._longest_gap) or 0
+                # A training loop stops the job itself, at the next state that it can save.
+                if not any(x._is_within_training() for x in self._training):
+                    saves = sum(x._session.writer.save_seconds for x in self._training)
+                    seconds = writer.seconds + saves
+                    reason = self._watcher.reason_to_stop(seconds, self._longest_gap) or 0
         except HpcDlError as error:
             self._error = self._error or error
         row = [reason, has_stored, (now - since) / max(1, steps), -self._exchange_seconds]
@@ -369,7 +381,7 @@ class _Run:
         self._exchanged = self._steps, time.monotonic()
 
     def _stop(self, reason: Reason) -> None:
-        """Store all batches so far and exit, unless Slurm has extended the time limit."""
+        """Store the training and the batches, and exit, unless Slurm has extended the limit."""
         team = self._team
         directory = self._directory
         watcher = self._watcher
@@ -377,6 +389,8 @@ class _Run:
         assert watcher is not None
         if reason is Reason.TIME and is_limit_extended(watcher, team.group):
             return
+        for checkpointer in self._training:
+            checkpointer._save_before_stop()
         team.on_all("flush", directory.writer.flush)
         if team.maxima("stored", [bool(directory.writer.pieces)])[0]:
             directory.note_progress()

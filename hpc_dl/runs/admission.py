@@ -206,6 +206,7 @@ def judge(
     may_change: Sequence[str],
     loading: str = "",
     step: int | None = None,
+    is_finished: bool = False,
 ) -> Admission:
     """Decide whether this start may continue the checkpoints in a directory. It writes nothing.
 
@@ -215,6 +216,7 @@ def judge(
         may_change: The result of `accepted_patterns`.
         loading: See `experiment.describe_refusal`.
         step: The step of that checkpoint, to compare with that of `note_finished`.
+        is_finished: Whether the work is known to be complete without that.
     """
     last = read_object(path / EXPERIMENT)
     if facts is None and not last:
@@ -224,7 +226,7 @@ def judge(
     outputs = last.get("outputs", ())
     inputs = {name: checksum for name, checksum in saved.files.items() if name not in outputs}
     end = last.get(_FINISHED)
-    is_finished = step is not None and isinstance(end, int) and step <= end
+    is_finished |= step is not None and isinstance(end, int) and step <= end
     saved = saved._replace(files=inputs, is_finished=is_finished)
     # An old checkpoint also lists files that its script has never read.
     this = current_process(() if saved.former else saved.files)

@@ -388,8 +388,8 @@ def describe_refusal(
     )
 
 
-def how_to_accept(names: Sequence[str], taker: str = "the Checkpointer or callback") -> str:
-    """Return the advice for accepting changes of these settings; ``taker`` has the argument."""
+def how_to_accept(names: Sequence[str]) -> str:
+    """Return the advice for accepting changes of these settings."""
     variable = f"{MAY_CHANGE}={shlex.quote(','.join(names))}"
     run = current_run()
     is_supervised = SUPERVISED_JOB in os.environ and os.path.exists(os.path.join(run.path, SBATCH))
@@ -399,4 +399,4 @@ def how_to_accept(names: Sequence[str], taker: str = "the Checkpointer or callba
         how = f"run `hpc-dl resume {shlex.quote(resumed)} --set environment.{variable}`"
     else:
         how = f"set {variable}"
-    return f"{how}, or pass may_change={json.dumps(list(names))} to {taker}"
+    return f"{how}, or pass may_change={json.dumps(list(names))} to the Checkpointer or callback"

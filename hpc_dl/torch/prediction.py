@@ -72,12 +72,13 @@ def predict(
         batch_size: The samples in one call. With None, each item of the dataset is a batch.
         to: A new directory on a shared file system, to which the outputs are written as Parquet.
             The job then stops on request, and the same command continues it on any number of ranks.
+            Outputs of another checkpoint than this process's are computed again.
         verify: Whether to refuse outputs for one batch that differ between the ranks, or from those
             that an earlier start has stored. The ranks compare only floating-point arrays, within
             10% of their largest value; a continuation allows 0.1%, or 3% with 16 bits. Pass False
             if the function samples, or computes with less precision than its outputs have.
-        may_change: Patterns for the arguments and files in which a continuation may differ, as for
-            a ``Checkpointer``.
+        may_change: Patterns for the arguments and files that do not affect the outputs, so that a
+            continuation may differ in them. The names are those of a ``Checkpointer``.
         seed: Decides the random numbers of torch, NumPy and ``random`` for each batch. By default,
             each call has a new one, which follows from ``generator`` or from rank 0's
             ``torch.manual_seed``.

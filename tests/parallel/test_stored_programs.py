@@ -116,6 +116,7 @@ def test_keras_continues(release, program, schema, tmp_path):
 def test_a_prediction_continues(release, tmp_path, monkeypatch):
     shutil.copytree(STORED / release / "prediction", tmp_path, dirs_exist_ok=True)
     monkeypatch.setattr(sys, "argv", ["stored_programs.py", release, "prediction"])
+    monkeypatch.setattr("hpc_dl.checkpoint.state.origin._last", None)  # That of an earlier test.
     expected = json.loads((tmp_path / "expected.json").read_text())
     # Only the stored seed gives the same noise. The first batch is computed to verify it.
     for name, stored in (("half", range(2, 10)), ("whole", range(2, len(X)))):

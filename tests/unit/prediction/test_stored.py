@@ -16,7 +16,9 @@ from elastic_ranks import Job, kill
 from predicting import error_of, indices, on_threads, predict
 
 from hpc_dl import prediction, world
+from hpc_dl.checkpoint import Checkpointer, Store, load
 from hpc_dl.checkpoint.scheduling.stop import Reason, StopWatcher
+from hpc_dl.checkpoint.state import origin
 from hpc_dl.checkpoint.storage.lock import Lock
 from hpc_dl.cli.run_status import progress
 from hpc_dl.core import retries
@@ -38,6 +40,7 @@ def embed(x):
 def out(tmp_path, monkeypatch):
     monkeypatch.setattr(sys, "argv", ["embed.py", "--layer=3"])
     monkeypatch.setattr(retries, "time_left", None)
+    monkeypatch.setattr(origin, "_last", None)
     return tmp_path / "out"
 
 
@@ -195,7 +198,7 @@ def test_only_the_same_prediction_is_continued(out, is_complete, monkeypatch):
     assert "has other outputs" in refusal(lambda x: (embed(x), x), verify=False)
     assert "batch_size=5" in refusal(source=indices(SAMPLES, 5))
     monkeypatch.setattr(sys, "argv", ["embed.py", "--layer=4"])
-    assert 'may_change=["--layer"] to predict()' in refusal()
+    assert 'pass may_change=["--layer"' in refusal()
 
     def other_first_batch(factor):
         return lambda x: embed(x) * np.float32(1 if x[0] else factor)
@@ -204,6 +207,111 @@ def test_only_the_same_prediction_is_continued(out, is_complete, monkeypatch):
     assert not isinstance(stopped(1, 2, out, other_first_batch(1.0001), **options)[0], Exception)
     assert predict(1, other_first_batch(2), SOURCE, to=out, verify=False, **options) == [None]
     check(out)
+
+
+def classes(weight, computed):
+    """Return a function whose first batch is the same for all weights."""
+
+    def compute(x, _):
+        computed.append(x[0])
+        return (x > 3) * int(weight[0])
+
+    return compute
+
+
+def stored_class(out):
+    (found,) = set(pq.read_table(out)["output"].to_pylist()[4:])
+    return found
+
+
+def test_predictions_belong_to_their_checkpoint(out, monkeypatch):
+    root = out.with_name("checkpoints")
+
+    def start(steps, name=None, root=root, rate=1):
+        """Return the stored class, and whether more than the first batch was computed."""
+        computed = []
+
+        def main():
+            weight = np.zeros(1)
+            with Checkpointer(root, may_change=["--layer"]) as checkpoint:
+                for _ in range(checkpoint.track(weight=weight).restore() or 0, steps):
+                    weight += rate
+                    checkpoint.step()
+                    if weight == 2:
+                        checkpoint.save(name="best")
+                if name:
+                    load(root, name=name, weight=weight)
+                prediction.predict(classes(weight, computed), SOURCE, to=out, show=False)
+
+        origin._last = None
+        assert on_threads(1, main) == [None]
+        return stored_class(out), any(computed)
+
+    assert start(2) == (2, True)
+    assert start(2) == (2, False)
+    assert start(3) == (3, True)
+    assert start(3, "best") == (2, True)
+    assert start(4, "best") == (2, False)
+    assert start(1, "best", out.with_name("other"), rate=2) == (2, True)
+    assert start(2, None, out.with_name("other"), rate=2) == (4, True)
+    assert start(2, None, out.with_name("third"), rate=3) == (6, True)
+    monkeypatch.setattr(sys, "argv", ["embed.py", "--layer=4"])  # The training accepts that.
+    assert start(2, None, out.with_name("third")) == (6, True)
+
+
+@pytest.mark.parametrize("is_complete", [False, True])
+def test_changes_that_were_accepted_for_training_compute_again(out, is_complete, monkeypatch):
+    stopped(3, 99 if is_complete else 3, out, lambda x: embed(x) * np.float32(1 + (x[0] > 0)))
+    monkeypatch.setattr(sys, "argv", ["embed.py", "--layer=4"])
+    monkeypatch.setenv("HPC_DL_MAY_CHANGE", "--layer")
+    assert "stored 8 of" in error_of(stopped(2, 4, out), Interrupted)
+    assert not out.exists()
+    assert "stored 14 of" in error_of(stopped(2, 4, out), Interrupted)
+    predict(1, embed, SOURCE, to=out)
+    check(out)
+
+
+@pytest.mark.parametrize("size", [1, 2])
+def test_a_stop_saves_the_training_first(out, size, monkeypatch):
+    root = out.with_name("checkpoints")
+    computed = []
+
+    def main():
+        weight = np.zeros(1)
+        with Checkpointer(root) as checkpoint:
+            for _ in range(checkpoint.track(weight=weight).restore() or 0, 5):
+                weight += 1
+                checkpoint.step()
+            prediction.predict(classes(weight, computed), SOURCE, to=out, show=False)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(loop, "steps_to_next_exchange", lambda *_: 1)
+        patch.setattr(
+            StopWatcher, "reason_to_stop", lambda *_: Reason.SIGTERM if 20 in computed else None
+        )
+        error_of(on_threads(size, main), Interrupted)
+    assert Store(root).newest().step == 5
+    assert on_threads(1, main) == [None]
+    assert stored_class(out) == 5
+    assert computed.count(20) == 1
+
+
+def test_within_an_epoch_the_checkpointer_stops(out, monkeypatch):
+    root = out.with_name("checkpoints")
+    computed = []
+    monkeypatch.setattr(
+        StopWatcher, "reason_to_stop", lambda *_: Reason.SIGTERM if computed else None
+    )
+
+    def main():
+        weight = np.zeros(1)
+        with Checkpointer(root).track(weight=weight) as checkpoint:
+            for _ in checkpoint.epochs(3):
+                weight += 1
+                prediction.predict(classes(weight, computed), SOURCE, to=out, show=False)
+
+    assert "saved at step 1" in error_of(on_threads(1, main), Interrupted)
+    assert stored_class(out) == 1
 
 
 @pytest.mark.parametrize(("victim", "is_stored"), [(0, True), (2, True), (1, False)])
