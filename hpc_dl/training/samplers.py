@@ -33,6 +33,10 @@ class Sampler(Protocol):
     def epoch(self) -> int:
         """The current epoch."""
 
+    @property
+    def at_epoch_end(self) -> bool | None:
+        """Whether the current batch is the last of its loop; None outside a loop."""
+
     def _use(self) -> SamplerUse: ...
 
 

@@ -274,12 +274,13 @@ def test_a_loop_that_only_saves_resumes_from_its_newest_save(folder):
 
 
 def test_the_advice_for_an_added_group_resumes_exactly(folder):
-    def train(name, steps, adds_late):
+    def train(name, steps, adds_late, every_steps=100):
         model, _ = build(None)
         groups = [{"params": [model.bias]}, {"params": [model.weight], "lr": 0.01}]
         optimizer = torch.optim.Adam(groups[:1] if adds_late else groups)
         optimizer = hvd.DistributedOptimizer(optimizer)
-        with Checkpointer(folder / name).track(model=model, optimizer=optimizer) as checkpoint:
+        with Checkpointer(folder / name, every_steps=every_steps) as checkpoint:
+            checkpoint.track(model=model, optimizer=optimizer)
             for step in range(checkpoint.restore() or 0, steps):
                 model.weight.requires_grad_(step >= 2)
                 if adds_late and step == 2:
@@ -291,8 +292,9 @@ def test_the_advice_for_an_added_group_resumes_exactly(folder):
             checkpoint.save()
         return model.weight.tolist()
 
-    train("resumed", 4, True)
-    assert "add_param_group" in warnings()
+    with pytest.raises(CheckpointError, match=r"add_param_group\(\) has extended"):
+        train("resumed", 6, True, every_steps=4)
     with pytest.raises(CheckpointError, match="add_param_group"):
         train("resumed", 6, True)
+    assert saved_steps(folder / "resumed") == [4]
     assert train("resumed", 6, False) == train("late", 6, True) == train("early", 6, False)

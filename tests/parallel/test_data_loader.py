@@ -15,7 +15,7 @@ from torch.utils import data
 import hpc_dl.torch as hvd
 from hpc_dl.checkpoint import Checkpointer
 from hpc_dl.data import ShardedSampler
-from hpc_dl.errors import OptionError
+from hpc_dl.errors import CheckpointError, OptionError
 from hpc_dl.training import omissions
 
 pytestmark = [
@@ -437,9 +437,10 @@ def test_a_rollback_skips_only_the_offending_batch(folder, kind):
 
 
 @pytest.mark.parametrize("kind", [Noisy, pytest.param(Stream, marks=pytest.mark.slow)])
-def test_an_untracked_loader_gets_a_warning(folder, kind):
-    with Checkpointer(folder, every_steps=2).track(log=[]) as checkpoint:
+def test_an_untracked_loader_is_refused(folder, kind):
+    with Checkpointer(folder, every_steps=1).track(log=[]) as checkpoint:
         checkpoint.restore()
-        for _ in hvd.DataLoader(kind(), 3):
-            checkpoint.step()
+        with pytest.raises(CheckpointError, match=r"track\(loader=loader\)"):  # noqa: PT012
+            for _ in hvd.DataLoader(kind(), 2):
+                checkpoint.step()
     assert "loader=loader" in warnings()

@@ -195,7 +195,7 @@ def test_a_rollback_removes_a_parameter_group_from_the_reduction(folder, options
         training.optimizer = hvd.DistributedOptimizer(optimizer, **options)
 
         def train(done):
-            for step in range(done + 1, 10):
+            for step in range(done + 1, 9):  # A step after the next save would be refused.
                 if step == 6:
                     group = {"params": model[0].requires_grad_().parameters()}
                     training.optimizer.add_param_group(group)

@@ -391,8 +391,11 @@ CHANGES = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("changed_at", [3, 7], ids=["before the save", "after the save"])
-@pytest.mark.parametrize("change", CHANGES)
+@pytest.mark.parametrize(
+    ("change", "changed_at"),
+    # The save is at step 5. Training may not go on after one with an added group.
+    [(x, step) for x in CHANGES for step in (3, 7) if step > 5 or x not in ("group", "layer")],
+)
 def test_a_rollback_undoes_what_the_script_has_changed_since_the_save(tmp_path, change, changed_at):
     def run(checkpoint: Checkpointer | None) -> dict[str, torch.Tensor]:
         training = Training()
@@ -402,7 +405,7 @@ def test_a_rollback_undoes_what_the_script_has_changed_since_the_save(tmp_path, 
         optimizer = torch.optim.AdamW((model[1:] if change == "group" else model).parameters())
 
         def train(done: int) -> None:
-            for step in range(done + 1, 12):
+            for step in range(done + 1, 11):
                 if step == changed_at:
                     CHANGES[change](model, optimizer)
                 if checkpoint.skips(step) if checkpoint else step == 9:

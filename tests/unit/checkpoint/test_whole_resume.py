@@ -1,6 +1,7 @@
 """A resume is whole or an error, and the closest correct script passes."""
 
 import io
+from contextlib import nullcontext
 from types import SimpleNamespace
 
 import pytest
@@ -164,6 +165,43 @@ def test_an_untracked_sampler_must_skip_its_batches(tmp_path, done):
         with pytest.raises(CheckpointError, match=r"repeats the batches.*track\(loader=loader\)"):
             train(6, skips=False)
     assert len({index for batch in train(6, skips=True) for index in batch}) == 12
+
+
+@pytest.mark.parametrize("use", ["training", "validation", "tracked", "whole epochs", "epochs"])
+def test_an_untracked_sampler_is_refused_after_a_save_if_it_trains(tmp_path, use):
+    sampler, steps = ShardedSampler(16, 0, 1, 2), []
+    batches = (x for _ in range(2) for x in sampler.count(sampler.batches))
+    every_steps = 8 if use == "whole epochs" else 2
+    with Checkpointer(tmp_path, every_steps=every_steps).track(steps=steps) as checkpoint:
+        checkpoint.track(**{"sampler": sampler} if use == "tracked" else {}).restore()
+        with pytest.raises(CheckpointError, match="track") if use == "training" else nullcontext():
+            for step in checkpoint.epochs(12) if use == "epochs" else range(12):
+                if use != "validation" or step % 2 == 0:
+                    next(batches)
+                steps.append(step)
+                if use != "epochs":
+                    checkpoint.step()
+    assert len(steps) == (4 if use == "training" else 12)
+
+
+@pytest.mark.parametrize("loop", ["steps", "epochs", "saves"])
+@pytest.mark.parametrize("stop", [2, 3])
+def test_an_added_group_is_refused_if_training_goes_on_after_its_save(tmp_path, loop, stop):
+    model = torch.nn.Linear(2, 1)
+    optimizer = Adam([model.bias])
+    checkpoint = Checkpointer(tmp_path, every_steps=1, async_save=False)
+    checkpoint.track(model=model, optimizer=optimizer).restore()
+    refusal = pytest.raises(CheckpointError, match="add_param_group")
+    with refusal if stop == 3 else nullcontext(), checkpoint:
+        for step in checkpoint.epochs(stop) if loop == "epochs" else range(stop):
+            if step == 1:
+                optimizer.add_param_group({"params": [model.weight]})
+            update(model, optimizer)
+            if loop == "steps":
+                checkpoint.step()
+            elif loop == "saves":
+                checkpoint.save(step + 1)
+    assert max(int(path.name[5:14]) for path in tmp_path.glob("step-*")) == 2
 
 
 @pytest.mark.parametrize(
