@@ -77,6 +77,8 @@ class OptimizerCompression:
         """The reason why the loaded state is invalid."""
         self.rates = ""
         """The learning rates of this step, if they must be the same on all ranks."""
+        self.batch = ""
+        """The loader's position at the previous step, if it must be the same on all ranks."""
 
     @property
     def policy(self) -> Policy:
@@ -237,7 +239,8 @@ class OptimizerCompression:
             MismatchError: On all ranks, if they differ.
             OptionError: On all ranks, if they have loaded the state of another model.
         """
-        self._group.agree(call._replace(state=self._position(call.name), rates=self.rates))
+        state = self._position(call.name)
+        self._group.agree(call._replace(state=state, rates=self.rates, batch=self.batch))
         if self._error:
             raise OptionError(self._error)
 

@@ -1,39 +1,55 @@
-"""The position of the training loop in its loader, by which ranks notice a skipped batch."""
+"""The position of the training loop in its loader, by which ranks notice a skipped batch.
+
+The agreement on a step's gradients includes the batch of the optimizer's previous step. The batch
+in hand would prove nothing: a rank without a backward pass reduces only in ``step``, and the loop
+may have fetched the next batch by then.
+"""
 
 from collections.abc import Callable
+from typing import NamedTuple, Protocol
 
-#: Describes the last batch of a loader that all ranks must go through together. Each batch gets a
-#: new list, so that it differs from the same position of an earlier loop.
-_last = [""]
+#: The number of batches that have been noted, and the description of the last.
+_last = 0, ""
+
+
+class _Group(Protocol):
+    joins: int
+
+    @property
+    def is_elastic(self) -> bool: ...
+
+
+class _StepPosition(NamedTuple):
+    """The batch of a step. It is void after a join, because the joined ranks have missed steps."""
+
+    noted: int
+    text: str
+    group: _Group
+    joins: int
+
+    def __call__(self) -> str:
+        return self.text if self.joins == self.group.joins else ""
 
 
 def note_position(position: str) -> None:
-    """Record the batch that such a loader is about to yield, as in ``"batch 3 of epoch 0"``."""
+    """Record the next batch of a loader that all ranks must go through together."""
     global _last
-    _last = [position]
+    _last = _last[0] + 1, position
 
 
-class StepPosition:
-    """The batch of an optimizer's last step, which the agreement on its next gradients includes.
+def end_step(previous: Callable[[], str] | None, group: _Group) -> Callable[[], str] | None:
+    """Return a function that describes the batch of the step that has ended, or returns "".
 
-    The batch in hand would prove nothing: a rank without a backward pass reduces only in ``step``,
-    and the loop may have fetched the next batch by then.
+    Args:
+        previous: The result for the same optimizer's previous step. The first step has no batch,
+            because the last one that was noted may be that of an earlier training.
     """
-
-    def __init__(self, count_joins: Callable[[], int]):
-        self._count_joins = count_joins
-        self._joins = count_joins()
-        self._seen = _last
-        self._position = ""
-
-    def end_step(self) -> None:
-        """Record a step. Ranks that have joined since the previous one have missed batches."""
-        joins = self._count_joins()
-        is_new = _last is not self._seen and joins == self._joins
-        self._position = _last[0] if is_new else ""
-        self._seen = _last
-        self._joins = joins
-
-    def read(self) -> str:
-        """Return the position, or "" if there is none."""
-        return self._position if self._count_joins() == self._joins else ""
+    noted, text = _last
+    if not noted or group.is_elastic:
+        return previous
+    is_new = (
+        isinstance(previous, _StepPosition)
+        and previous.noted != noted
+        and previous.joins == group.joins
+    )
+    return _StepPosition(noted, text if is_new else "", group, group.joins)

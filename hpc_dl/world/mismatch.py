@@ -13,6 +13,10 @@ from hpc_dl.world.calls import METRIC, CallSignature, allgather_text, parse_call
 _MAX_LISTED_RANKS = 8
 #: The kinds of the calls that reduce the gradients of a step.
 _STEP = ("plan", "reduce")
+_SKIP_TOGETHER = (
+    "To skip a batch, let all ranks decide alike, as in "
+    "`if not hvd.allreduce(loss.detach()).isfinite(): continue`"
+)
 
 
 def explain(
@@ -37,6 +41,12 @@ def explain(
     one = calls[first]
     two = calls[other]
     both = f"rank {first}: {one.describe()}; rank {other}: {two.describe()}"
+    if one.has_name_of(two) and one.batch != two.batch:
+        return MismatchError(
+            f"a rank has skipped a batch that another has trained on: rank {first} took its last "
+            f"step at {one.batch or 'another batch'}, and rank {other} at "
+            f"{two.batch or 'another batch'}. {_SKIP_TOGETHER}"
+        )
     if one.repeated != two.repeated:
         if one.repeated:
             again = first
@@ -115,7 +125,7 @@ def explain(
     elif "checkpoint" in (one.what, two.what) or (one.what in _STEP) != (two.what in _STEP):
         remedy = (
             ". Usually a rank has left a loop early, as when it stops on its own validation loss. "
-            "Base such decisions on the average, allreduce(value)"
+            f"Base such decisions on the average, allreduce(value). {_SKIP_TOGETHER}"
         )
     elif missing:
         remedy = (

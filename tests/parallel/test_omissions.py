@@ -2,6 +2,7 @@
 
 import logging
 import sys
+from contextlib import nullcontext
 from functools import partial
 from types import SimpleNamespace
 
@@ -13,6 +14,7 @@ from torch.optim.lr_scheduler import LambdaLR
 import hpc_dl.torch as hvd
 from hpc_dl.checkpoint import Checkpointer, CheckpointError
 from hpc_dl.data import ShardedSampler
+from hpc_dl.errors import MismatchError
 from hpc_dl.health.instrumentation import watch_steps
 from hpc_dl.training import omissions
 
@@ -289,6 +291,79 @@ def test_the_ranks_outside_a_process_set_take_no_part(expect):
     train_on([DATA] * (11 if alone.included() else 0), "cpu", process_set=alone)
     hvd.remove_process_set(alone)
     expect("")
+
+
+class Corrupt(torch.utils.data.Dataset):
+    """Has a sample that cannot be read, or is NaN, in the third batch."""
+
+    def __init__(self, raises=False):
+        self.raises = raises
+
+    def __len__(self):
+        return len(DATA)
+
+    def __getitem__(self, index):
+        if index == 17 and self.raises:
+            raise OSError
+        return DATA[index] * (torch.nan if index == 17 else 1)
+
+
+@pytest.mark.parametrize("together", [False, True])
+@pytest.mark.parametrize("loop", ["epochs", "endless", "sharded", "prepared"])
+def test_a_batch_that_one_rank_skips_is_named(script, loop, together):
+    run = script(**{"shard": "optimizer"} if loop == "sharded" else {})
+    model, optimizer, steps = run.model, run.optimizer, 0
+    checkpoint = Checkpointer(run.folder, every_steps=1000)
+    if loop == "prepared":
+        loader = torch.utils.data.DataLoader(Corrupt(), 8)
+        model, optimizer, batches = hvd.prepare(model, SGD(model.parameters(), 0.1), loader)
+    else:
+        loader = hvd.DataLoader(Corrupt(), 8, global_batch=True)
+        checkpoint.track(loader=loader).restore()
+        epochs = (x for _ in loader.epochs(1) for x in loader)
+        batches = loader.endless() if loop == "endless" else epochs
+    refusal = pytest.raises(MismatchError, match=r"skipped a batch.*batch [34] of.*allreduce")
+    with nullcontext() if together else refusal, checkpoint:
+        for _, x in zip(range(8), batches, strict=False):
+            optimizer.zero_grad()
+            loss = model(x).square().mean()
+            if not (hvd.allreduce(loss.detach()) if together else loss).isfinite():
+                continue
+            loss.backward()
+            optimizer.step()
+            checkpoint.step()
+            steps += 1
+    assert steps == (7 if together else 3)
+
+
+@pytest.mark.parametrize("case", ["no batch", "prefetch", "validation", "join"])
+def test_ranks_may_differ_within_a_step_or_make_up_with_join(script, case):
+    run = script()
+    loader = hvd.DataLoader(Corrupt(raises=case == "no batch"), 8, global_batch=True)
+    validation = hvd.DataLoader(DATA, 2).endless()
+    with Checkpointer(run.folder, every_steps=1000).track(loader=loader) as checkpoint:
+        checkpoint.restore()
+        for _ in loader.epochs(2):
+            batches = iter(loader)
+            for _ in range(4):
+                run.optimizer.zero_grad()
+                try:
+                    x = next(batches)
+                except OSError:
+                    x = torch.tensor(torch.nan)
+                if case == "validation" and hvd.rank() == 0:
+                    next(validation)
+                if x.isfinite().all():
+                    run.model(x).square().mean().backward()
+                elif case == "join":
+                    continue
+                if case == "prefetch":
+                    next(batches)
+                run.optimizer.step()
+                if case != "join":
+                    checkpoint.step()
+            hvd.join()
+    assert run.optimizer.traffic().steps >= 6
 
 
 def test_a_steady_step_calls_no_check(script):

@@ -16,7 +16,14 @@ from torch.optim import LBFGS, SGD, Adam
 
 import hpc_dl.torch as hvd
 from hpc_dl.checkpoint import Checkpointer
-from hpc_dl.errors import HpcDlError, MismatchError, OptionError, UnsupportedError
+from hpc_dl.cluster.launcher_env import AS_HOROVOD
+from hpc_dl.errors import (
+    HpcDlError,
+    MismatchError,
+    OptionError,
+    ReplicaDivergenceError,
+    UnsupportedError,
+)
 from hpc_dl.sync.reducer import DENSE
 from hpc_dl.torch.sync.reduction import allreduce_sparse
 from hpc_dl.training import omissions
@@ -150,10 +157,49 @@ def test_an_unwrapped_second_optimizer_is_named(keeps_first, is_wrapped, has_clo
         del first
         gc.collect()
     make = partial(LBFGS, max_iter=2) if has_closure else Forwarding
-    run.train(run.optimizer(make) if is_wrapped else make(run.net.parameters()), 2)
+    second = run.optimizer(make) if is_wrapped else make(run.net.parameters())
     # The first optimizer goes on reducing the gradients, but knows nothing of a closure's loss.
     is_wrong = not is_wrapped and (has_closure or not keeps_first)
+    is_refused = is_wrong and not keeps_first
+    refusal = pytest.raises(ReplicaDivergenceError, match=r"step 2 of the .*not wrapped")
+    run.train(second, 2)
+    with refusal if is_refused else nullcontext():  # Without a line search, the loss is unused.
+        hvd.barrier()
     assert caplog.text.count("is not wrapped") == (is_wrong and hvd.rank() == 0)
+
+
+@several_ranks
+@pytest.mark.parametrize("case", ["alone", "more steps", "averages", "no guard", "as horovod"])
+def test_an_unwrapped_second_optimizer_may_be_correct(case, monkeypatch):
+    monkeypatch.setenv(AS_HOROVOD, str(int(case == "as horovod")))
+    run = Run()
+    run.train(run.optimizer(Adam, guard=case != "no guard"), 1)
+    gc.collect()
+    second = sgd(run.net.parameters())
+    steps = {"alone": (2, 0), "more steps": (2, 1)}.get(case, (2, 2))[hvd.rank() > 0]
+    for _ in range(steps):
+        run.backward()
+        if case == "averages":
+            for p in run.net.parameters():
+                hvd.allreduce_(p.grad)
+        elif case == "more steps":
+            second.zero_grad(set_to_none=False)
+            run.net[0].bias.grad += 1  # Equal steps would give equal weights.
+        second.step()
+    assert hvd.allreduce(torch.ones(()), op=hvd.Sum, name="ranks") == hvd.size()
+    assert current().group.proposal is None
+
+
+@several_ranks
+def test_a_later_strategy_may_step_an_inner_optimizer():
+    run = Run()
+    run.train(run.optimizer(Adam), 1)
+    gc.collect()
+    optimizer = run.optimizer(Forwarding, strategy="local_sgd:every=2")
+    run.train(optimizer, 2)
+    optimizer.finish()
+    weights = hvd.allgather(run.net[0].weight.detach()[None])
+    assert (weights == weights[0]).all()
 
 
 @several_ranks

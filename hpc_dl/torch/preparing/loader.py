@@ -21,6 +21,7 @@ from hpc_dl.torch.loading.share_checks import IGNORED_SHARES, CheckedPass
 from hpc_dl.torch.loading.workers import torch_loader
 from hpc_dl.torch.preparing.order import Keys, whole_batches
 from hpc_dl.torch.preparing.random_streams import separate_random_states, share_random_states
+from hpc_dl.training.batch_position import note_position
 from hpc_dl.training.samplers import register_order_state
 from hpc_dl.training.shares import Share
 
@@ -222,6 +223,8 @@ class _Iterator(Iterator[Any]):
             self._pass.expect_weights(share)
         is_only = not self._pass.batches and _has_one_batch(self._loader)
         self._pass.take(share, torch.is_grad_enabled(), is_last=is_only)
+        if share is not None:
+            note_position(f"batch {self._pass.batches} of its loop")
 
     def _finish(self) -> None:
         self._close()

@@ -36,6 +36,8 @@ class GradientReduction(Protocol):
     """Each is shown every local gradient once."""
     is_repeated: bool = False
     """Whether this step has been reduced before. The ranks compare this in their agreements."""
+    last_batch: Callable[[], str] | None = None
+    """Describes the batch of the previous step, which the ranks compare as well."""
 
     def observe(self, gradients: list[torch.Tensor]) -> None:
         """Show dense local gradients to the observers."""

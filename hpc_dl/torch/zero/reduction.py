@@ -111,6 +111,7 @@ class ShardedReduction(GradientReduction):
         self._plans = 0
         self._waited = 0.0
         self._rates = ""
+        self._batch = ""
         self._visible = VisibleGradients(self._order, sharded, group, self._label)
         """The proxies that scripts find in ``p.grad``."""
         self._joined = [self._register("flags", lambda _: self._exchange_flags(present=()))]
@@ -222,6 +223,7 @@ class ShardedReduction(GradientReduction):
         self._visible.forget_norms()
         self._sharded.changes.forget()
         self._rates = self._options.rates_to_compare()
+        self._batch = "" if self.last_batch is None else self.last_batch()
 
     @property
     def next_batch(self) -> int:
@@ -296,7 +298,8 @@ class ShardedReduction(GradientReduction):
         """Agree on a bucket if necessary, and reduce it."""
         name = f"{self._label}.{self._plans}.{number}"
         what = step_call(self._group)
-        self._agreement.agree(CallSignature(what, name, op=self._op.value, rates=self._rates))
+        call = CallSignature(what, name, op=self._op.value, rates=self._rates, batch=self._batch)
+        self._agreement.agree(call)
         if number == 0:
             self._agreement.settle()
             self._group.tell_joined(sorted(self._names[p] for p in self._added))
