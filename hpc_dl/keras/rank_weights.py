@@ -38,6 +38,12 @@ class WeightedStep:
     """Whether the model has Keras' own ``train_step`` and ``compute_loss``."""
     sums_gradients: bool
     """Whether the optimizer adds the ranks' gradients, instead of averaging them."""
+    batch: Any
+    """This rank's share of the batch."""
+    findings: dict[Any, Any]
+    """What earlier steps of this model have inferred about the shapes of its losses."""
+    inner_losses: list[tuple[Tensor, Tensor]] | None = None
+    """During such an inference, the predictions and the result of each Keras loss."""
     loss: Any = None
     """The innermost Keras loss that is being computed."""
     may_postpone: bool = False

@@ -201,7 +201,10 @@ class CompiledStep:
         if _NESTED in scope:
             return "it calls the optimizer in a tf.cond, a loop or another tf.function"
         if LOSS_SCOPE in scope:
-            return "its loss needs the rows, or the number of unmasked values, of all ranks"
+            return (
+                "its loss needs the rows, or the number of unmasked values, of all ranks. A custom "
+                "loss needs no other rows if it returns one value for each row, and not a scalar"
+            )
         if layers and hasattr(layers[-1], "moving_mean"):
             return f"the layer {layers[-1].name!r} normalizes with the statistics of all ranks"
         if layers:

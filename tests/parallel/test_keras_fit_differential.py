@@ -7,6 +7,7 @@ import logging
 import random
 from dataclasses import dataclass
 from itertools import cycle
+from unittest import mock
 
 import keras
 import numpy as np
@@ -18,6 +19,7 @@ from keras_training import BACKEND, equal_on_all_ranks
 import hpc_dl.keras as hvd
 from hpc_dl.errors import OptionError
 from hpc_dl.keras.backend import to_numpy
+from hpc_dl.keras.fitting import losses
 from hpc_dl.training import omissions
 
 pytestmark = [
@@ -165,6 +167,8 @@ def test_random_case(seed, package):
         ("ignored_class", ""),
         ("summed", ""),
         ("mask_and_added_loss", "unmasked values"),
+        ("added_rows", ""),
+        ("custom_dice", "one value for each row"),
         ("batch_norm", "statistics of all ranks"),
     ],
 )
@@ -195,6 +199,48 @@ def test_a_compiled_loss_without_a_reduction_is_a_sum(package):
         return model.get_weights()[0]
 
     np.testing.assert_allclose(weights(hvd.fit), weights(package.Model.fit), atol=1e-5)
+
+
+@pytest.mark.skipif(BACKEND == "jax", reason="there, the step has all rows")
+@pytest.mark.parametrize(
+    "kind", ["rows", "flat", "keras", "forward pass", "larger batch", "sum", "scalar"]
+)
+def test_only_a_scalar_loss_of_a_divided_batch_is_gathered(kind, monkeypatch):
+    ops = keras.ops
+    squared = keras.losses.MeanSquaredError()
+    x = np.random.default_rng(0).normal(size=(4 * hvd.size(), 3)).astype("float32")
+
+    class Keeping(keras.layers.Dense):
+        def call(self, x):
+            self.kept = super().call(x)
+            return self.kept
+
+    def loss(y_true, y_pred):
+        errors = ops.square(y_true - y_pred)
+        if kind == "keras":
+            return squared(y_true, y_pred)
+        if kind == "forward pass":  # It could not take the rows of other ranks.
+            return ops.mean(errors + ops.square(model.layers[0].kept))
+        if kind in ("rows", "flat"):
+            return ops.mean(errors, axis=1) if kind == "rows" else ops.reshape(errors, (-1,))
+        return ops.sum(errors) if kind == "sum" else ops.mean(errors)
+
+    def make():
+        keras.utils.set_random_seed(0)
+        made = keras.Sequential([keras.Input((3,)), Keeping(3)])
+        made.compile(keras.optimizers.SGD(0.01), loss, jit_compile=False)
+        return made
+
+    model = make()
+    expected = model.fit(x, x, len(x), 2, verbose=0).model.get_weights()[0]
+    monkeypatch.setattr(losses, "_gather", gather := mock.Mock(wraps=losses._gather))
+    model = make()
+    if kind == "sum":
+        hvd.DistributedOptimizer(model.optimizer, op=hvd.Sum)
+    is_divided = kind != "larger batch"
+    hvd.fit(model, x, x, len(x) if is_divided else 4, 2, verbose=0, global_batch=is_divided)
+    np.testing.assert_allclose(model.get_weights()[0], expected, atol=1e-5)
+    assert gather.called == (kind == "scalar")
 
 
 @pytest.mark.slow

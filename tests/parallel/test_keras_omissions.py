@@ -1,4 +1,4 @@
-"""Keras on several ranks reports and trains as one process would, or a warning says why not."""
+"""Keras on several ranks reports and trains as one process would, or says why not."""
 
 import contextlib
 
@@ -6,10 +6,12 @@ import keras
 import numpy as np
 import pytest
 from keras import layers
+from keras_fitting import package_or_skip
 from keras_training import BACKEND, furthest
 
 import hpc_dl.keras as hvd
 from hpc_dl.checkpoint import Checkpointer, CheckpointError
+from hpc_dl.errors import MismatchError, ReplicaDivergenceError
 from hpc_dl.keras.callbacks.resume import completed_fits
 from hpc_dl.training import omissions
 
@@ -111,10 +113,79 @@ def train_tagger(x, optimizer, *callbacks, mask=False, pools=False, **loss_optio
     ],
     ids=str,
 )
-def test_a_mask_is_named_exactly_if_it_changes_the_update(options):
-    expected = train_tagger(tokens(), SGD(1.0), **options)
-    found = train_tagger(own(tokens()), hvd.DistributedOptimizer(SGD(1.0)), **options)
-    assert ("weighted=true" in warned()) == (furthest(found, expected) > 1e-5)
+def test_a_mask_is_refused_exactly_if_it_changes_the_update(options):
+    optimizer = hvd.DistributedOptimizer(SGD(1.0))
+    if has_replicas() and options and "pools" not in options:
+        with pytest.raises(MismatchError, match=r"hvd\.fit.*weighted=true"):
+            train_tagger(own(tokens()), optimizer, **options)
+    else:
+        found = train_tagger(own(tokens()), optimizer, **options)
+        assert furthest(found, train_tagger(tokens(), SGD(1.0), **options)) < 1e-5
+
+
+def fit_masked(package, lengths, jit_compile=False):
+    """Take a step for each length, and return the model, whose mask is not in its outputs."""
+
+    class Tagger(package.Model):
+        def __init__(self):
+            super().__init__()
+            self.table = package.layers.Embedding(2, 1, "zeros", mask_zero=True)
+
+        def call(self, x):
+            return self.table(x)
+
+    net = Tagger()
+    optimizer = hvd.DistributedOptimizer(package.optimizers.SGD(0.1))
+    net.compile(optimizer, "mse", jit_compile=jit_compile)
+    x = (np.arange(4) < np.array(lengths)[:, None]).astype("int32")
+    callbacks = [hvd.callbacks.MetricAverageCallback()]
+    net.fit(x, x[..., None] * (1.0 + hvd.rank()), 1, verbose=0, shuffle=False, callbacks=callbacks)
+    return net
+
+
+@pytest.mark.parametrize(
+    ("package", "jit_compile"),
+    [
+        ("keras", False),
+        pytest.param("keras", True, marks=pytest.mark.slow),
+        pytest.param("tf_keras", False, marks=pytest.mark.slow),
+    ],
+)
+def test_a_mask_is_refused_only_once_the_counts_differ(package, jit_compile):
+    if not has_replicas() or (jit_compile and BACKEND != "tensorflow"):
+        pytest.skip("needs a step on each rank, and TensorFlow for XLA")
+    package = package_or_skip(package)
+    assert int(fit_masked(package, [1, 3, 2], jit_compile).optimizer.iterations.numpy()) == 3
+    with pytest.raises(MismatchError, match="from 6 to"):
+        fit_masked(package, [1, 3, 1 + bool(hvd.rank()), 1], jit_compile)
+    assert not warned()
+
+
+def test_horovod_scripts_keep_their_own_means_and_weights(monkeypatch):
+    monkeypatch.setenv("HPC_DL_AS_HOROVOD", "1")
+    fit_masked(keras, [1 + bool(hvd.rank())])
+    assert ("weighted=true" in warned()) == has_replicas()
+    fit_plain(own)
+
+
+def fit_plain(share, *callbacks):
+    """Train with an optimizer that is not distributed, and without a broadcast callback."""
+    net, x, y = classifier()
+    net.compile(SGD(0.1), "mse")
+    callbacks = [hvd.callbacks.MetricAverageCallback(), *callbacks]
+    net.fit(share(x[:6]), share(y[:6]), 1, verbose=0, shuffle=False, callbacks=callbacks)
+
+
+def test_a_plain_optimizer_is_refused_only_if_an_epoch_leaves_different_weights():
+    class Average(keras.callbacks.Callback):
+        def on_epoch_end(self, epoch, logs=None):
+            every = hvd.allgather_object(self.model.get_weights())
+            self.model.set_weights([np.mean(x, axis=0) for x in zip(*every, strict=True)])
+
+    fit_plain(own, Average())
+    if hvd.size() > 1:
+        with pytest.raises(ReplicaDivergenceError, match=r"epoch 1.*hvd\.DistributedOptimizer"):
+            fit_plain(own)
 
 
 @without_jax

@@ -9,7 +9,7 @@ from keras import ops
 from keras_training import BACKEND
 
 PROGRAMS = {}
-WITHOUT_KERAS2 = {"weighted_mean", "two_outputs", "dice", "circle"}
+WITHOUT_KERAS2 = {"weighted_mean", "two_outputs", "dice", "circle", "sparse_focal"}
 
 
 def program(function):
@@ -221,6 +221,118 @@ def circle(package, options):
     layers = package.layers
     model = package.Sequential([package.Input((3,)), layers.Dense(4), layers.UnitNormalization()])
     model.compile(_sgd(package), package.losses.Circle(gamma=2.0), **options)
+    return model, draw
+
+
+@program
+def sparse_focal(package, options):
+    """This loss has its own ``__call__``. Older versions of Keras lack it."""
+    kinds = package.losses
+    kind = getattr(kinds, "SparseCategoricalFocalCrossentropy", kinds.SparseCategoricalCrossentropy)
+    model = _tagger(package)
+    model.compile(_sgd(package), kind(ignore_class=0), **options)
+    return model, _tokens
+
+
+@program
+def added_rows(package, options):
+    """Keras sums the terms. Those without a batch axis have as many values as a rank has rows."""
+    is_keras2 = package.__name__ == "tf_keras"  # It needs one shape for all terms and losses.
+
+    class Endpoint(package.layers.Layer):
+        def build(self, shape):
+            self.scale = self.add_weight(name="scale", shape=(3,), initializer="ones")
+
+        def call(self, x):
+            self.scaled = x * self.scale
+            errors = 0.1 * ops.square(self.scaled - 1)
+            self.add_loss(ops.sum(errors, axis=1))
+            if not is_keras2:
+                self.add_loss(ops.reshape(errors, (-1,)))
+                self.add_loss(ops.mean(errors, axis=0))
+                self.add_loss(ops.square(self.scale))
+            return ops.sum(self.scaled, axis=1, keepdims=True)
+
+    def scaled(y_true, y_pred):
+        return ops.mean(endpoint.scaled, axis=1)
+
+    endpoint = Endpoint()
+    model = package.Sequential([package.Input((3,)), package.layers.Dense(3, "tanh"), endpoint])
+    if is_keras2:
+        model.compile(_sgd(package), **options)
+    else:
+        model.compile(_sgd(package), "mse", metrics=[scaled] * (BACKEND == "torch"), **options)
+    return model, _features
+
+
+@program
+def custom_dice(package, options):
+    """The usual loss of segmentation, with logits that saturate the sigmoid."""
+    entropy = package.losses.BinaryCrossentropy()
+
+    def dice_and_entropy(y_true, y_pred):
+        overlap = (2 * ops.sum(y_true * y_pred) + 1) / (ops.sum(y_true + y_pred) + 1)
+        return 1 - overlap + entropy(y_true, y_pred)
+
+    def draw(generator, rows):
+        x, y = _images(generator, rows)
+        x[:, 0, 0] = 200
+        return x, y
+
+    model = package.Sequential([package.Input((4, 4, 2)), package.layers.Dense(1, "sigmoid")])
+    model.compile(package.optimizers.SGD(0.01), dice_and_entropy, **options)
+    return model, draw
+
+
+@program
+def custom_token_mean(package, options):
+    """The shape of a selection cannot be inferred. Keras also applies a mask to the scalar."""
+    entropy = package.losses.SparseCategoricalCrossentropy()
+
+    def token_loss(y_true, y_pred):
+        kept = y_true != 0
+        if BACKEND == "jax":
+            values = package.losses.sparse_categorical_crossentropy(y_true, y_pred)
+            return ops.sum(values * kept) / ops.sum(kept)
+        return entropy(y_true[kept], y_pred[kept])
+
+    def draw(generator, rows):
+        x, y = _tokens(generator, rows)
+        y[:, -1] = 2
+        return x, y
+
+    model = _tagger(package, mask=package.__name__ == "keras")
+    model.compile(_sgd(package), token_loss, **options)
+    return model, draw
+
+
+@program
+def loss_of_each_class(package, options):
+    """A rank has as many rows as there are classes."""
+
+    class ClassDice(package.losses.Loss):
+        def call(self, y_true, y_pred):
+            return 1 - ops.sum(y_true * y_pred, axis=0) / ops.sum(y_true + y_pred, axis=0)
+
+    def draw(generator, rows):
+        x, _ = _features(generator, rows)
+        return x, (x > 0).astype("float32")
+
+    model = package.Sequential([package.Input((3,)), package.layers.Dense(3, "sigmoid")])
+    model.compile(_sgd(package), ClassDice(), **options)
+    return model, draw
+
+
+@program
+def weighted_scalar(package, options):
+    """Keras multiplies the mean of the errors by the mean of the weights."""
+    squared = package.losses.MeanSquaredError()
+
+    def draw(generator, rows):
+        return *_features(generator, rows), generator.uniform(0, 2, rows).astype("float32")
+
+    model = _classifier(package)
+    model.compile(_sgd(package), lambda y_true, y_pred: squared(y_true, y_pred), **options)
     return model, draw
 
 

@@ -81,6 +81,7 @@ class BroadcastGlobalVariablesCallback(ModelCallback):
         super().set_model(model)
         if self.coordinator is not None and not global_process_set.is_single():
             combine_monitored_first(self.coordinator, model)
+            self.coordinator.checks_plain_optimizer = False  # It knows no local variables.
         optimizer = getattr(model, "optimizer", None) or model
         if self._last_optimizer is not None and self._last_optimizer() is not optimizer:
             self.broadcast_done = False

@@ -5,5 +5,6 @@ and turns it into `shares`, which each rank reads itself, or into data that rank
 and deals out (`dealing`) over a `channel`. `seeds` gives each rank its own random numbers.
 
 `marks` tells the step the size of the whole batch. `whole_batch`, `losses` and `logs` then make the
-ranks' shares count as that batch.
+ranks' shares count as that batch, and `batch_axis` finds the losses that need all its rows.
+`validation` identifies the validation samples for a restart.
 """

@@ -416,8 +416,14 @@ class DealtValidation(Dealt):
         return count and max(1, len(range(self._rank, count, self._size)))
 
     def _parcels(self, batches: Iterator[Nested]) -> Iterator[Parcel]:
-        batches = _at_most(batches, self._reader.count())
-        return _rounds(itertools.islice(batches, self._limit), self._size)
+        return _rounds(self._limited(batches), self._size)
+
+    def _limited(self, batches: Iterator[Nested]) -> Iterator[Nested]:
+        return itertools.islice(_at_most(batches, self._reader.count()), self._limit)
+
+    def read_alone(self) -> Iterator[Nested]:
+        """Return the batches of a pass on rank 0, without dealing them out, and none elsewhere."""
+        return self._limited(self._reader.read(self._epoch)) if self._rank == 0 else iter(())
 
     def _shares(self, parcels: Iterator[Any]) -> Iterator[Nested]:
         self.total = 0

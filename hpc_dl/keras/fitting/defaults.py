@@ -39,7 +39,7 @@ def find_defaults(callbacks: Sequence[Any]) -> Defaults:
     generator = random.Random()
     generator.setstate(random.getstate())
     defaults = Defaults(generator.getrandbits(53), True)
-    saves = _checkpoint_callback(callbacks)
+    saves = checkpoint_callback(callbacks)
     if saves is not None:
         own, first = _folders(saves)
         if rank() == 0:
@@ -53,7 +53,8 @@ def find_defaults(callbacks: Sequence[Any]) -> Defaults:
     return Defaults(*broadcast_object(tuple(defaults)))
 
 
-def _checkpoint_callback(callbacks: Sequence[Any]) -> CheckpointCallback | None:
+def checkpoint_callback(callbacks: Sequence[Any]) -> CheckpointCallback | None:
+    """Return the ``CheckpointCallback`` among the script's callbacks, if there is one."""
     return next((x for x in callbacks if isinstance(x, CheckpointCallback)), None)
 
 
@@ -87,14 +88,19 @@ def _read(folder: Path) -> Defaults | None:
 
 
 class SaveDefaults(Callback):
-    """Adds the defaults to the checkpoints of a ``CheckpointCallback``, if there is one."""
+    """Adds the defaults to the checkpoints of a ``CheckpointCallback``, if there is one.
+
+    Args:
+        validation: The digest of the validation samples, which is added too.
+    """
 
     async_safe = True
 
-    def __init__(self, defaults: Defaults, callbacks: Sequence[Any]):
+    def __init__(self, defaults: Defaults, validation: dict[str, int], callbacks: Sequence[Any]):
         super().__init__()
         self._defaults = defaults
-        self._saves = _checkpoint_callback(callbacks)
+        self._validation = validation
+        self._saves = checkpoint_callback(callbacks)
 
     def set_model(self, model: Any) -> None:
         """Attach the callback. By now the checkpointer exists, and has not saved yet."""
@@ -102,3 +108,5 @@ class SaveDefaults(Callback):
         if self._saves is not None:
             owner = self._saves._fit or self._saves._reporter
             owner._checkpoint._session.directory.settings[_KEY] = self._defaults._asdict()
+            if self._saves._fit is not None:
+                self._saves._fit.validation = self._validation

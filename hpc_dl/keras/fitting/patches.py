@@ -1,9 +1,11 @@
 """Patches of Keras internals for ``hvd.fit``, tested on Keras 3.16 and ``tf_keras`` 2.22.
 
-They change nothing outside the training step of a model that has been passed to ``hvd.fit``.
+They change nothing outside the training step of a model that has been passed to ``hvd.fit``. Under
+``model.fit``, those of the reductions only observe the divisors.
 """
 
 import functools
+import sys
 from collections.abc import Callable
 from typing import Any
 
@@ -23,10 +25,17 @@ def install(package: str) -> None:
     """
     patches: list[Patch] = [_build_from_share, _build_from_share_in_keras2]
     if NAME != "jax":  # There, the step sees the whole batch.
-        patches += [_call_losses, _reduce_losses, _reduce_losses_in_keras2, _weigh_means]
+        patches += [_call_losses, _weigh_means, _sum_added_losses, _sum_added_losses_in_keras2]
+        patches += [_reduce_losses, _reduce_losses_in_keras2, _cover_sparse_focal_loss]
     for each in patches:
         each.install()
         each.require(package)
+
+
+def observe_divisors() -> None:
+    """Install the patches that ``hpc_dl.keras.loss_divisors`` needs, as far as they fit."""
+    for each in (_reduce_losses, _reduce_losses_in_keras2, _cover_sparse_focal_loss):
+        each.install()
 
 
 def _unconverted(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -90,14 +99,73 @@ def _build_from_share_in_keras2(module: Any) -> None:
 
 @patch("keras", "tf_keras", replaces=["losses.Loss.__call__"], feature=_FEATURE, required=True)
 def _call_losses(package: Any) -> None:
-    original = package.losses.Loss.__call__
+    _replace_call(package.losses.Loss)
+
+
+def _replace_call(kind: Any) -> None:
+    original = kind.__call__
 
     @_unconverted
     @functools.wraps(original)
     def call(loss: Any, y_true: Any, y_pred: Any, sample_weight: Any = None) -> Any:
         return losses.call_loss(original, loss, y_true, y_pred, sample_weight)
 
-    package.losses.Loss.__call__ = call
+    kind.__call__ = call
+
+
+def _has_sparse_focal_call() -> bool:
+    kind = getattr(sys.modules["keras"].losses, "SparseCategoricalFocalCrossentropy", None)
+    return kind is not None and "__call__" in vars(kind)
+
+
+@patch(
+    "keras.src.losses.losses",
+    replaces=["SparseCategoricalFocalCrossentropy.__call__", "reduce_weighted_values"],
+    feature=_FEATURE,
+    required=True,
+    only_if=_has_sparse_focal_call,
+)
+def _cover_sparse_focal_loss(module: Any) -> None:
+    """Apply both patches of ``Loss.__call__`` to the one loss that has a copy of that method."""
+    _replace_call(module.SparseCategoricalFocalCrossentropy)
+    original = module.reduce_weighted_values
+    module.reduce_weighted_values = functools.partial(losses.reduce_loss, original)
+
+
+@patch("keras", replaces=["Model._aggregate_additional_loss"], feature=_FEATURE, required=True)
+def _sum_added_losses(package: Any) -> None:
+    original = package.Model._aggregate_additional_loss
+
+    @_unconverted
+    @functools.wraps(original)
+    def aggregate(model: Any, loss: Any) -> Any:
+        return losses.sum_added_loss(original, model, loss)
+
+    package.Model._aggregate_additional_loss = aggregate
+
+
+@patch(
+    "tf_keras.src.engine.compile_utils",
+    replaces=["LossesContainer.__call__"],
+    feature=_FEATURE,
+    required=True,
+)
+def _sum_added_losses_in_keras2(module: Any) -> None:
+    original = module.LossesContainer.__call__
+
+    @_unconverted
+    @functools.wraps(original)
+    def call(
+        container: Any,
+        y_true: Any,
+        y_pred: Any,
+        sample_weight: Any = None,
+        regularization_losses: Any = None,
+    ) -> Any:
+        terms = losses.weigh_added_losses_in_keras2(regularization_losses)
+        return original(container, y_true, y_pred, sample_weight, terms)
+
+    module.LossesContainer.__call__ = call
 
 
 @patch(

@@ -29,6 +29,11 @@ def has_cached_shuffle(data: Dataset) -> bool:
     return any(_stages(x, "_ShuffleDataset") for x in _stages(data, "CacheDataset"))
 
 
+def reshuffling_stages(data: Dataset) -> list[Dataset]:
+    """Return the calls of ``shuffle`` in a pipeline that give each iterator another order."""
+    return [x for x in _stages(data, "_ShuffleDataset") if x._reshuffle_each_iteration]
+
+
 def _stages(data: Dataset, class_name: str) -> list[Dataset]:
     found = []
     pending = [data]

@@ -71,7 +71,7 @@ class PipelineReader(Reader):
             self._skips_next = False
             self._advance()
             return self._read_lazily(epoch)
-        return (keras.tree.map_structure(_on_host, batch) for batch in self._data)
+        return (keras.tree.map_structure(on_host, batch) for batch in self._data)
 
     def skip(self, epoch: int, limit: int | None) -> None:
         self._may_fill_cache &= limit is None  # A partial pass discards its cache.
@@ -186,7 +186,7 @@ def _copied(batch: Nested, is_keras2: bool) -> Nested:
     """Return a copy of a batch from Python, since a generator may fill the same arrays again."""
 
     def copy(leaf: Any) -> Any:
-        leaf = _on_host(leaf)
+        leaf = on_host(leaf)
         if not isinstance(leaf, np.ndarray):
             return leaf
         return leaf.astype(
@@ -196,7 +196,7 @@ def _copied(batch: Nested, is_keras2: bool) -> Nested:
     return keras.tree.map_structure(copy, as_step_argument(batch, is_keras2))
 
 
-def _on_host(leaf: Any) -> Any:
+def on_host(leaf: Any) -> Any:
     """Convert a tensor to NumPy, unless it is ragged or sparse and TensorFlow trains on it."""
     if hasattr(leaf, "tocsr"):
         return sparse_batch(leaf.tocsr())

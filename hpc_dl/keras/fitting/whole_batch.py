@@ -56,6 +56,7 @@ class _Wrapper:
         self.step = model.train_step
         """The model's own step."""
         self._is_builtin = self._inherits("train_step")
+        self._findings: dict[Any, Any] = {}
 
     def _inherits(self, name: str) -> bool:
         """Return whether the model has Keras' own method."""
@@ -76,6 +77,8 @@ class _Wrapper:
             is_synchronous=all(x.strategy_steps is None for x in distributions),
             is_builtin=self._is_builtin and self._inherits("compute_loss"),
             sums_gradients=any(x._options.op is Op.SUM for x in distributions),
+            batch=marked.share,
+            findings=self._findings,
         )
 
     def _metric_values(self) -> list[tuple[Any, Tensor]]:
