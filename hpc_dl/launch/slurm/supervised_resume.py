@@ -149,14 +149,14 @@ def record_command(run: Path, job: BatchJob, is_resumed: bool) -> None:
 
 
 def _describe(job: BatchJob, environ: Mapping[str, str]) -> BatchCommand | None:
-    script = job.fields.get("Command", "")
     if job.receives_signals:  # `exec` has replaced the shell, and its arguments with it.
         arguments = find_arguments(job.script, sys.argv[1:])
     else:
         words = read_proc(f"{environ['SLURM_TASK_PID']}/cmdline").split("\0")[:-1]
         starts = [n for n, word in enumerate(words, 1) if word.endswith("/slurm_script")]
         arguments = words[starts[0] :] if starts else None
-    if arguments is None or not (job.script and os.path.isfile(script)) or "HetJobId" in job.fields:
+    has_file = bool(job.script) and os.path.isfile(job.path)
+    if arguments is None or not has_file or "HetJobId" in job.fields:
         return None
     known = {**environ, **job.fields}
     options = {name: known.get(key, "").replace("(null)", "") for name, key in _OPTIONS.items()}
@@ -164,10 +164,11 @@ def _describe(job: BatchJob, environ: Mapping[str, str]) -> BatchCommand | None:
     options["gres"] = "" if options["gpus-per-node"] else re.sub("gres[:/]", "", options["gres"])
     if options["ntasks-per-node"]:
         options["ntasks"] = ""
-    if options["time"] in ("UNLIMITED", "Partition_Limit"):
+    if options["time"] in ("UNLIMITED", "Partition_Limit", "365-00:00:00"):  # It has no limit.
         options["time"] = ""
     options = {name: value for name, value in options.items() if value}
-    return BatchCommand(script, "", arguments, options, environ.get("SLURM_SUBMIT_DIR", job.folder))
+    submit_dir = environ.get("SLURM_SUBMIT_DIR", job.folder)
+    return BatchCommand(os.path.abspath(job.path), job.script, arguments, options, submit_dir)
 
 
 def find_arguments(script: str, words: Sequence[str]) -> Sequence[str] | None:

@@ -31,7 +31,8 @@ case "$*" in
 *batch_script*) /bin/cat job.sh ;;
 *"show job"*)
     [ "$SLURM_JOB_ID" ] && state=RUNNING || state=FAILED
-    echo "JobId=7 JobState=$state TimeLimit=01:00:00 Account=lab Command=$PWD/job.sh WorkDir=$PWD"
+    echo JobId=7 JobState=$state TimeLimit=01:00:00 Account=lab \\
+        Command=$PWD/job.sh --tag a b WorkDir=$PWD
 esac""",
     "squeue": "",
 }
