@@ -11,7 +11,6 @@ from collections.abc import Sequence
 from functools import partial
 
 from hpc_dl.cluster.launcher_env import SAVE_SIGNAL
-from hpc_dl.health.instrumentation import note_training
 from hpc_dl.launch.processes import die_with_parent
 from hpc_dl.launch.protocol import ExitWithMessage
 
@@ -31,7 +30,6 @@ def main(command: Sequence[str]) -> None:
 
     for number in (*_FORWARDED, SAVE_SIGNAL):
         signal.signal(number, forward)
-    note_training()  # No hook observes the program.
     try:
         child = subprocess.Popen(
             command,

@@ -1,14 +1,20 @@
 """A job that has trained starts again only if it has declared that it resumes."""
 
+import io
 import json
+import os
 import shlex
 import subprocess
 import sys
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from fake_slurm import Job, ranks, reports
 
+from hpc_dl.launch.driver import request
+from hpc_dl.launch.driver.job_result import JobResult
+from hpc_dl.launch.restarts.diagnosis import Failure
 from hpc_dl.launch.restarts.ending import (
     DEVICE_ERROR,
     ERROR,
@@ -185,6 +191,23 @@ def test_resume_adds_the_flag() -> None:
     assert done.exit_code == 0, done.output
     assert " --resumes " in Path("run/job.sbatch").read_text()
     assert json.loads(Path("run/submit.json").read_text())["settings"]["resumes"]
+
+
+@pytest.mark.parametrize(
+    ("script", "is_writable", "starts"),
+    [("train", True, 2), ("train", False, 1), ("hpc_dl.launch.program", True, 1)],
+)
+def test_launch_does_not_restart_a_job_that_cannot_report(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, script: str, is_writable: bool, starts: int
+) -> None:
+    hung = JobResult(70, "hung", failure=Failure(HANG, "hung"))
+    launch = mock.Mock(side_effect=[hung, JobResult(0, "")])
+    monkeypatch.setattr(request, "launch", launch)
+    monkeypatch.setattr(request, "FIRST_PAUSE", 0)
+    monkeypatch.setattr(os, "access", lambda *_: is_writable)
+    given = request.Request(script, module=True, environment={"HPC_DL_RUN_DIR": str(tmp_path)})
+    request.launch_with_restarts(given, 0, io.BytesIO(), io.BytesIO(), recoveries=3)
+    assert launch.call_count == starts
 
 
 TRAININGS = {
