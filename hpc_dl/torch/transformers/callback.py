@@ -38,7 +38,9 @@ from hpc_dl.core.step_clock import clock
 from hpc_dl.errors import CheckpointError, Interrupted, OptionError, TrainingDivergedError
 from hpc_dl.observe.divergence import Divergence
 from hpc_dl.observe.write_queue import write_queue
+from hpc_dl.runs import resuming
 from hpc_dl.runs.admission import accepted_patterns, note_finished
+from hpc_dl.runs.run_files import RESUMES, SAVED
 from hpc_dl.runs.sweep_task import current_task
 from hpc_dl.torch.trainer_constants import TrainerConstants
 from hpc_dl.torch.transformers.checkpoints import (
@@ -259,6 +261,8 @@ class CheckpointCallback(TrainerCallback):
                 self._rollbacks.load(RanksOverCollectives(current().comm))
         deadline = hvd.broadcast_object(find_deadline(time.time()) if hvd.rank() == 0 else None)
         self._watcher = StopWatcher(deadline).__enter__()
+        if hvd.rank() == 0:
+            resuming.report(RESUMES)
 
     def _release_trainer(self) -> None:
         steps, self._steps = self._steps, None
@@ -466,6 +470,7 @@ class CheckpointCallback(TrainerCallback):
         if hvd.rank() == 0:
             constants = self._constants.describe()
             mark_experiment(checkpoint, self._facts, self._scheduler.longest_gap, constants)
+            resuming.report(SAVED)
         self._remember(step, checkpoint)
         clock.saved(step)
         return checkpoint
