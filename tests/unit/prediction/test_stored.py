@@ -21,6 +21,7 @@ from hpc_dl.checkpoint.scheduling.stop import Reason, StopWatcher
 from hpc_dl.checkpoint.state import origin
 from hpc_dl.checkpoint.storage.lock import Lock
 from hpc_dl.cli.run_status import progress
+from hpc_dl.cluster.launcher_env import LAUNCHED
 from hpc_dl.core import retries
 from hpc_dl.errors import CheckpointError, DataError, Interrupted, MissingComponentError
 from hpc_dl.launch.restarts.evidence import Evidence
@@ -271,6 +272,13 @@ def test_changes_that_were_accepted_for_training_compute_again(out, is_complete,
     check(out)
 
 
+def test_a_complete_prediction_compares_the_variables_that_its_code_reads(out, monkeypatch):
+    monkeypatch.setattr("hpc_dl.runs.sources.variables_read", lambda: ["LAYER"])
+    predict(1, embed, SOURCE, to=out)
+    monkeypatch.setenv("LAYER", "4")
+    assert "environment.LAYER" in error_of(predict(1, embed, SOURCE, to=out), CheckpointError)
+
+
 @pytest.mark.parametrize("size", [1, 2])
 def test_a_stop_saves_the_training_first(out, size, monkeypatch):
     root = out.with_name("checkpoints")
@@ -296,7 +304,9 @@ def test_a_stop_saves_the_training_first(out, size, monkeypatch):
     assert computed.count(20) == 1
 
 
-def test_within_an_epoch_the_checkpointer_stops(out, monkeypatch):
+@pytest.mark.parametrize("by_epochs", [True, False])
+def test_within_a_step_the_checkpointer_stops(out, by_epochs, monkeypatch):
+    torch = pytest.importorskip("torch")
     root = out.with_name("checkpoints")
     computed = []
     monkeypatch.setattr(
@@ -304,14 +314,21 @@ def test_within_an_epoch_the_checkpointer_stops(out, monkeypatch):
     )
 
     def main():
-        weight = np.zeros(1)
-        with Checkpointer(root).track(weight=weight) as checkpoint:
-            for _ in checkpoint.epochs(3):
-                weight += 1
-                prediction.predict(classes(weight, computed), SOURCE, to=out, show=False)
+        model = torch.nn.ParameterList([torch.zeros(1)])
+        optimizer = torch.optim.SGD(model.parameters(), 1.0, maximize=True)
+        with Checkpointer(root).track(model=model, optimizer=optimizer) as checkpoint:
+            for step in checkpoint.epochs(3) if by_epochs else range(checkpoint.restore() or 0, 3):
+                optimizer.zero_grad()
+                model[0].backward()
+                optimizer.step()
+                if step == 1:
+                    compute = classes(model[0].tolist(), computed)
+                    prediction.predict(compute, SOURCE, to=out, show=False)
+                if not by_epochs:
+                    checkpoint.step(synchronised=True)
 
-    assert "saved at step 1" in error_of(on_threads(1, main), Interrupted)
-    assert stored_class(out) == 1
+    assert "saved at step 2" in error_of(on_threads(1, main), Interrupted)
+    assert stored_class(out) == 2
 
 
 @pytest.mark.parametrize(("victim", "is_stored"), [(0, True), (2, True), (1, False)])
@@ -414,11 +431,12 @@ def test_a_brief_fault_is_outlived_and_a_lasting_one_reaches_all_ranks(out, code
 def test_only_a_start_that_stores_batches_has_progressed(out, tmp_path_factory, monkeypatch):
     run = tmp_path_factory.mktemp("run")
     monkeypatch.setenv("HPC_DL_RUN_DIR", str(run))
+    monkeypatch.setenv(LAUNCHED, "1")
     monkeypatch.chdir(run)
     for steps, has_progress in ((13, True), (1, False)):
         evidence = Evidence(str(run))
         error_of(stopped(2, steps, out), Interrupted)
-        assert evidence.has_progress(0) is has_progress
+        assert evidence.reports().has_progress is has_progress
         assert progress(run, running=False) == "50 %"
 
 
