@@ -74,6 +74,16 @@ def test_a_moved_or_copied_run_resumes_in_its_new_place(project, move):
     assert not list(Path("runs/a").glob("checkpoints/step-000000006*"))
 
 
+@pytest.mark.slow
+def test_a_moved_project_resumes_with_its_snapshot(project, monkeypatch):
+    (project.bin / "state").write_text("CANCELLED\n")
+    project.folder = project.folder.rename(project.root / "moved")
+    monkeypatch.chdir(project.folder)
+    hpc_dl("resume", "runs/a")
+    assert went(4, 6) in project.start_job()
+    assert not (project.root / "project").exists()
+
+
 @pytest.mark.parametrize("project", ["0.3.0"], indirect=True)
 @pytest.mark.parametrize("options", [(), pytest.param(("--time=5:00:00",), marks=pytest.mark.slow)])
 def test_the_only_copy_in_the_mirror_of_a_killed_job_is_recovered(project, options):

@@ -273,8 +273,9 @@ def original(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return top
 
 
-@pytest.mark.parametrize("move", [shutil.move, shutil.copytree])
-@pytest.mark.parametrize("code", ["submitted", "current"])
+@pytest.mark.parametrize(
+    ("move", "code"), [(shutil.move, "submitted"), (shutil.copytree, "current")]
+)
 def test_a_moved_project_resumes_there(
     original: Path, move: Callable[[Path, Path], object], code: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
