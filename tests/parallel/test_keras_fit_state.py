@@ -1,6 +1,7 @@
 """Keras' ``fit`` on several ranks has the optimizers, stops, seeds and results of one process."""
 
 import contextlib
+import functools
 import importlib
 import os
 
@@ -8,7 +9,7 @@ import keras
 import numpy as np
 import pytest
 from click.testing import CliRunner
-from keras_fitting import package_or_skip
+from keras_fitting import Batches, package_or_skip
 from keras_training import BACKEND, equal_on_all_ranks, furthest
 from safetensors.numpy import load_file
 
@@ -381,6 +382,76 @@ def test_a_resume_with_a_checkpointer_restores_frozen_layers_and_seeds(folder):
     with contextlib.suppress(InterruptedError):
         train("parts", before_batch(keras, 3, crash))
     assert furthest(train("parts"), expected) == 0
+
+
+def held_out(kind, package, rows):
+    """Return some rows as validation data."""
+    x, y = X[rows], Y[rows]
+    if kind == "pipeline":
+        import tensorflow as tf
+
+        return tf.data.Dataset.from_tensor_slices((x, y)).shuffle(len(x)).batch(2)
+    if kind == "function":
+        return lambda rank, size: (x[rank::size], y[rank::size])
+    if kind == "noisy":  # It has a generator of its own, so no two passes agree.
+        noise = np.random.default_rng(rows)
+        methods = {"__getitem__": lambda _, i: (x + noise.random(x.shape, "float32"), y)}
+        return type("Noisy", (Batches.of(package),), methods)(x, y, len(x))
+    if kind == "padded":
+        batches = [(np.zeros((1, 3), "float32"), np.ones((1, n), "float32")) for n in rows]
+        methods = {"__getitem__": lambda _, i: batches[i]}
+        return type("Padded", (Batches.of(package),), methods)(x, y, 1)
+    return Batches.of(package)(x, y, 2) if kind == "dataset" else (x, y)
+
+
+def validate(folder, kind, rows, crashes_at=None, package=keras):
+    """Start a run with some validation rows, and return its number of steps."""
+    model = network(package)
+    callbacks = [saving(folder), before_batch(package, crashes_at, crash)]
+    options = {"validation_data": held_out(kind, package, rows), "callbacks": callbacks, **QUIET}
+    with contextlib.suppress(InterruptedError):
+        hvd.fit(model, X, Y, 9, 2, **options)
+    return int(to_numpy(model.optimizer.iterations))
+
+
+@pytest.mark.parametrize("package", PACKAGES)
+@pytest.mark.parametrize(
+    "kind", ["arrays", "dataset", "function", *["pipeline"] * (BACKEND == "tensorflow")]
+)
+def test_a_resume_validates_on_the_same_samples_in_any_order(kind, package, folder):
+    train = functools.partial(validate, folder, kind, package=package_or_skip(package))
+    assert train([0, 1, 2, 3, 4], crashes_at=1) == 1  # It has not validated yet.
+    with pytest.raises(CheckpointError, match=r"other samples.*set_random_seed"):
+        train([0, 1, 2, 3, 5], crashes_at=0)
+    assert train([4, 2, 0, 1, 3]) == 4
+
+
+@pytest.mark.parametrize("kind", ["noisy", "padded"])
+def test_validation_samples_that_depend_on_their_pass_or_batch_are_not_compared(kind, folder):
+    assert validate(folder, kind, [1, 2, 3], crashes_at=1) == 1
+    assert validate(folder, kind, [2, 3, 4], crashes_at=1) == 2
+
+
+def test_another_batch_size_may_leave_out_other_validation_samples(folder):
+    def train(rows, crashes_at):
+        callbacks = [saving(folder), before_batch(keras, crashes_at, crash)]
+        options = {"validation_steps": 2, "validation_batch_size": rows, "callbacks": callbacks}
+        return hvd.fit(network(), X, Y, 9, validation_data=(X, Y), **options, **QUIET)
+
+    with pytest.raises(InterruptedError):
+        train(2, crashes_at=1)
+    assert train(3, crashes_at=None).epoch == [0]
+
+
+def test_other_validation_samples_can_be_accepted(folder, monkeypatch):
+    validate(folder, "arrays", [0, 1], crashes_at=1)
+    with monkeypatch.context() as patched:
+        patched.setenv("HPC_DL_MAY_CHANGE", "fit")
+        assert validate(folder, "arrays", [2, 3], crashes_at=1) == 2
+    assert validate(folder, "arrays", [2, 3]) == 4
+    # A finished fit with other validation samples is another fold, even if it begins alike.
+    with pytest.raises(CheckpointError, match="other data"):
+        validate(folder, "arrays", [0, 1])
 
 
 def exported(folder, *options):

@@ -135,6 +135,8 @@ class ResumableFit:
         self._share = share_of(arguments.get("x"))
         samples = None if self._share is None else self._share.samples
         self._arrays = identity.array_digest(arguments if samples is None else samples.arguments)
+        self.validation: dict[str, int] = {}
+        """The digest of the validation samples, if ``hvd.fit`` has found one."""
         self._settings: identity.Settings = {}
         self._initial_weights = ""
         self._last_weights: str | None = None
@@ -256,6 +258,7 @@ class ResumableFit:
             "epochs": self._callbacks.params["epochs"],
             "size": _size(),
             "backend": NAME,
+            "validation": list(self.validation.items()),
             "trainable": self._frozen.state(),
             "is_shuffled_by_rank": is_shuffled_by_rank(self._source),
             "log_lengths": log_lengths(self._callbacks.callbacks, self._model),
@@ -286,7 +289,6 @@ class ResumableFit:
         is_needed = self._states.has_custom_setup and self._setup is None
         initial_values = _read_variables(model) if is_needed else []
         step = checkpoint.restore()
-        checkpoint._check_experiment()  # A finished `fit` would return another script's result.
         if fit_progress(model).is_restored:
             self._generators = generators().rank_state()
             generators().load_rank_states([initial_generators], 0, 1)
@@ -432,6 +434,15 @@ class ResumableFit:
             own = {}
         self._saved = {"callbacks": {}, "metrics": []} | shared | own
         self._position = position = self._restored_position(step)
+        stops = position.is_stopped or position.epoch >= self._callbacks.params["epochs"]
+        if not stops and self._has_other_validation():
+            details = (
+                "This fit() validates on other samples than before, so it may have trained on "
+                "them. If the data is split at random, the split needs a seed: call "
+                "keras.utils.set_random_seed(0) first, or pass a seed such as random_state=0 to "
+                "the function that splits it. Then train from the start."
+            )
+            raise CheckpointError(describe_refusal(self._folder, [FIT], details))
         skip_broadcasts(self._callbacks.callbacks)
         if not shared.get("is_shuffled_by_rank"):
             keep_common_order(self._source)
@@ -447,7 +458,6 @@ class ResumableFit:
         self._states.load(self._saved["callbacks"])
         self._frozen.load(self._saved)
         self._data.load(own.get("data") if self._data.is_exact else None)
-        stops = position.is_stopped or position.epoch >= self._callbacks.params["epochs"]
         self._data.reads_first_epoch = not (stops or position.batch) and len(position.lengths) == 1
         self._data.replay_epochs(position.first_epoch, position.lengths, position.is_stopped)
         model.stop_training = position.is_stopped
@@ -455,6 +465,12 @@ class ResumableFit:
             self._last_weights = identity.weight_digest(model)
         if stops or not position.batch:
             self._end_replay(is_training=not stops)
+
+    def _has_other_validation(self) -> bool:
+        """Return whether the validation samples have changed, and the user has not accepted it."""
+        saved = self._saved.get("validation", ())
+        differs = any(self.validation.get(key, digest) != digest for key, digest in saved)
+        return differs and not self._checkpoint._decision.accepts(FIT)
 
     def _restored_position(self, step: int) -> FitPosition:
         """Return the saved position, adjusted to the current length of an epoch.
@@ -571,6 +587,8 @@ class ResumableFit:
         is_same_data = self._data.is_exact
         if self._arrays is not None and saved.get("arrays") is not None:
             is_same_data = self._arrays == saved["arrays"] and self._has_same_steps
+        if not is_training and self._has_other_validation():
+            is_same_data = False  # Unshuffled folds may all begin with the same training batch.
         is_comparable = self._replay and "arrays" in saved
         is_doubtful = is_comparable and not is_same_data and not is_training
         # Only one rank reads the directories; the other ranks agree with it below.

@@ -26,11 +26,14 @@ from hpc_dl.world.collectives import allreduce_now
 _RANGE = 2**42
 
 
-def digest_validation(given: Any, validation: Divided, training: Iterable[Any]) -> dict[str, int]:
+def digest_validation(
+    given: Any, validation: Divided, steps: int | None, training: Iterable[Any]
+) -> dict[str, int]:
     """Return a digest of the samples that ignores their order, if they are repeatable. Collective.
 
     Args:
         given: The validation data as the script has passed it.
+        steps: The argument ``validation_steps``.
         training: The training data, in every form that may be a pipeline.
 
     Returns:
@@ -41,15 +44,18 @@ def digest_validation(given: Any, validation: Divided, training: Iterable[Any]) 
         return {}
     pipelines = [[x for x in found if is_pipeline(x)] for found in ((given, data), training)]
     has_arrays = getattr(data, "samples", None) is not None
-    digests = [None]
+    digests: list[tuple[int, int] | None] = [None]
     if not (all(pipelines) and _share_a_shuffle(*pipelines)):
         with generators_kept():
             digests = [_digest(_own_batches(validation)) for _ in range(1 if has_arrays else 2)]
-    # A rank's share of a function may be random although the union is not. That proves nothing.
+    total, rows = digests[0] or (0, 0)
     is_unknown = digests[0] is None or digests[0] != digests[-1]
-    sums = np.array([is_unknown, digests[0] or 0], np.int64)
+    sums = np.array([is_unknown, total, 0 if rank() else rows], np.int64)
     allreduce_now(sums, Op.SUM, 1.0, None, global_process_set)
-    key = f"{NAME} on {size()} ranks" if is_function(given) else NAME
+    # A script may derive these from the world size, and they decide which samples are left out.
+    key = f"{NAME}, batch size {sums[2]}, steps {steps}"
+    if is_function(given):
+        key += f", {size()} ranks"
     return {} if sums[0] else {key: int(sums[1]) % _RANGE}
 
 
@@ -70,9 +76,9 @@ def _own_batches(validation: Divided) -> Iterator[Nested]:
         yield from (data[i] for i in range(len(data))) if isinstance(data, Share) else data
 
 
-def _digest(batches: Iterator[Nested]) -> int | None:
-    """Return the sum of the rows' hashes, or None if a row may depend on its batch."""
-    total = 0
+def _digest(batches: Iterator[Nested]) -> tuple[int, int] | None:
+    """Return the sum of the rows' hashes and the batch size, or None if rows cannot be compared."""
+    total = longest = 0
     shapes = set()
     try:
         for batch in batches:
@@ -82,10 +88,11 @@ def _digest(batches: Iterator[Nested]) -> int | None:
             shapes.add(tuple(x.shape[1:] for x in arrays))
             rows = np.concatenate([_as_bytes(x) for x in arrays], axis=1)
             total += sum(map(xxhash.xxh3_64_intdigest, rows))
+            longest = max(longest, len(rows))
     except Exception:  # The parts have no common rows, or the validation will raise this again.
         return None
     # Batches of several shapes are padded to their longest row.
-    return total % _RANGE if len(shapes) <= 1 else None
+    return (total % _RANGE, longest) if len(shapes) <= 1 else None
 
 
 def _as_bytes(array: Array) -> Array:
@@ -93,6 +100,8 @@ def _as_bytes(array: Array) -> Array:
     if array.dtype.kind in "OSU":  # Their width is that of the longest string.
         hashes = [xxhash.xxh3_64_intdigest(repr(_plain(x)).encode()) for x in array.tolist()]
         array = np.array(hashes, np.uint64)
+    elif array.dtype == np.float64:  # Keras 2 gets it as float32 only if rank 0 deals it out.
+        array = array.astype(np.float32)
     return np.ascontiguousarray(array).reshape(len(array), -1).view(np.uint8)
 
 
