@@ -6,7 +6,8 @@ may have fetched the next batch by then.
 """
 
 from collections.abc import Callable
-from typing import NamedTuple, Protocol
+from dataclasses import dataclass
+from typing import Protocol
 
 #: The number of batches that have been noted, and the description of the last.
 _last = 0, ""
@@ -19,7 +20,8 @@ class _Group(Protocol):
     def is_elastic(self) -> bool: ...
 
 
-class _StepPosition(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class _StepPosition:
     """The batch of a step. It is void after a join, because the joined ranks have missed steps."""
 
     noted: int

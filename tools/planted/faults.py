@@ -74,8 +74,8 @@ RUN_LIFE_FAULTS = (
     Fault(
         "copy resumed in original",
         "hpc_dl/launch/slurm/submission.py",
-        "if arguments or given or former:",
-        "if arguments or given:",
+        "if not is_edited and (arguments or given or move):",
+        "if not is_edited and (arguments or given):",
         "unit/launch/test_run_ownership.py",
     ),
     Fault(

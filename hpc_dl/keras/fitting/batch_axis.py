@@ -184,7 +184,7 @@ def _placeholders(tensors: Any, rows: int) -> Any:
 
 def _count_rows(step: WeightedStep) -> int | None:
     """Return the rows of this rank, or None in a graph that serves any number of them."""
-    shapes = (getattr(x, "shape", ()) for x in keras.tree.flatten(step.batch))
+    shapes: list[Any] = [getattr(x, "shape", ()) for x in keras.tree.flatten(step.batch)]
     return next((shape[0] for shape in shapes if getattr(shape, "rank", 1) and len(shape)), None)
 
 

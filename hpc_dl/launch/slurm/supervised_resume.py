@@ -326,8 +326,8 @@ def _edited_files(saved: Record, since: float) -> list[str]:
         words = (word.rpartition("=")[2] for word in saved.command)
         # A JSON file is as likely to be the job's result.
         named = [x for x in words if x.endswith(CONFIGURATION) and not x.endswith(".json")]
-        paths = filter(os.path.isfile, map(os.path.abspath, (*code, *named)))
-        return [path for path in paths if os.path.getmtime(path) > since]
+        paths = [os.path.abspath(path) for path in (*map(str, code), *named)]
+        return [path for path in paths if os.path.isfile(path) and os.path.getmtime(path) > since]
 
 
 def _directives(script: str) -> set[tuple[str, str]]:

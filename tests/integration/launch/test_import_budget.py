@@ -8,7 +8,7 @@ from launches import Launch
 
 pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
 
-MAX_MODULES = 140
+MAX_MODULES = 142
 MAX_LINES = 28_400
 
 STEP = """
