@@ -10,12 +10,14 @@ import jax
 import keras
 import numpy as np
 import pytest
+from jax.experimental.sparse import BCOO
 from keras import layers
 from keras_training import batch, equal_on_all_ranks, furthest, model, shard
 
 import hpc_dl.keras as hvd
 from hpc_dl.errors import MismatchError, ReplicaDivergenceError, UnsupportedError
 from hpc_dl.health import probe
+from hpc_dl.keras.jax import step as global_step
 from hpc_dl.world import Group
 
 pytestmark = [pytest.mark.slow, pytest.mark.ranks(2, backend="jax")]
@@ -157,6 +159,42 @@ def test_the_callbacks_neither_read_nor_assign_the_state_in_each_step(monkeypatc
     assert threading.current_thread() not in readers
 
 
+def test_the_state_is_made_global_only_after_a_callback_has_accessed_it(monkeypatch):
+    converted, counts, to_global = [], [], global_step._to_global
+
+    def recording(x, batch_axis=None):
+        if batch_axis is None:
+            converted.append(x.shape)
+        return to_global(x, batch_axis)
+
+    class Halve(keras.callbacks.Callback):
+        def on_train_batch_end(self, batch, logs=None):
+            counts.append(len(converted))
+            converted.clear()
+            if batch == 2:
+                self.model.set_weights([w / 2 for w in self.model.get_weights()])
+
+    monkeypatch.setattr(global_step, "_to_global", recording)
+    _, whole = own_and_whole([4] * 5)
+    options = {"batch_size": 4 * hvd.size(), "shuffle": False, "verbose": 0}
+    alone, net = model(), model()
+    for each in (alone, net):
+        each.compile(SGD(0.1, momentum=0.9), "mse")
+    hvd.fit(net, *whole, callbacks=[Halve()], **options)
+    assert [bool(count) for count in counts] == [True, False, False, True, False]
+    alone.fit(*whole, callbacks=[Halve()], **options)
+    assert furthest(alone.get_weights(), net.get_weights()) <= 1e-5
+
+
+def test_a_sparse_batch_is_refused():
+    net = distributed(keras.Sequential([keras.Input((3,)), layers.Dense(1)]))
+    net.make_train_function()
+    sparse = BCOO.fromdense(np.eye(3, dtype=np.float32))
+    state = net._get_jax_state(True, True, True, True)
+    with pytest.raises(UnsupportedError, match="pass dense arrays"):
+        net.train_function(state, iter([(sparse, jax.numpy.ones(3))]))
+
+
 def test_a_checkpoint_callback_counts_steps_before_other_callbacks(tmp_path):
     directory = hvd.broadcast_object(tmp_path)
     callbacks = [hvd.callbacks.CheckpointCallback(directory), broadcast()]
@@ -235,6 +273,7 @@ def test_an_optimizer_may_be_wrapped_after_it_has_trained_and_after_shutdown():
     assert equal_on_all_ranks(net.get_weights())
 
 
+@pytest.mark.filterwarnings("ignore:jax.sharding.SingleDeviceSharding")  # Keras 3.16 uses it.
 def test_a_script_may_set_the_distribution():
     own, whole = own_and_whole([4, 4])
     alone = model()

@@ -7,11 +7,12 @@ each rank's own. The distribution is active nowhere else, because it makes colle
 
 import functools
 from collections.abc import Callable, Iterator
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import keras
-from jax.sharding import NamedSharding, PartitionSpec
+from jax.experimental.sparse import JAXSparse
+from jax.sharding import NamedSharding, PartitionSpec, Sharding
 
 from hpc_dl.comm.protocol import Array
 from hpc_dl.errors import MismatchError, UnsupportedError
@@ -22,12 +23,21 @@ from hpc_dl.sync.parameters import ParameterSpec, check_parameters
 from hpc_dl.sync.replica_guard import check_replicas, is_due
 from hpc_dl.world import CallSignature, broadcast_object, current, is_initialized, size
 
-#: The values of a model's variables, as one list for each name in `_PARTS`.
+#: The values of a model's variables, as one list for each field of `_GlobalState`.
 State = Any
-_PARTS = (
-    *("trainable_variables", "non_trainable_variables"),
-    *("optimizer_variables", "metrics_variables"),
-)
+
+
+class _GlobalState(NamedTuple):
+    """The state that a step returns, whose arrays are all global.
+
+    Keras passes it to the next step, unless a callback has accessed the model. In that case, it
+    builds a plain tuple from the variables, which hold local arrays.
+    """
+
+    trainable_variables: list[Any]
+    non_trainable_variables: list[Any]
+    optimizer_variables: list[Any]
+    metrics_variables: list[Any]
 
 
 @functools.cache
@@ -61,6 +71,12 @@ def _to_global(x: Any, batch_axis: int | None = None) -> Any:
     return jax.make_array_from_single_device_arrays(tuple(shape), sharding, [x])
 
 
+@functools.lru_cache(maxsize=256)
+def _describe(dtype: Any, shape: tuple[int, ...], sharding: Sharding) -> str:
+    """Return the dtype and shape of this rank's part of an array. Formatting a dtype is slow."""
+    return f"{dtype}{list(sharding.shard_shape(shape))}"
+
+
 class GlobalStep:
     """A model's ``train_function``, with the checks of what XLA only assumes about the ranks."""
 
@@ -86,7 +102,8 @@ class GlobalStep:
         """
         try:
             batch = self._next_batch(iterator)
-            state = jax.tree.map(_to_global, state)
+            is_converted = isinstance(state, _GlobalState)
+            state = tuple(state) if is_converted else jax.tree.map(_to_global, state)
             if not self.shares_seeds:
                 self._check_variables()
                 self._share_seeds(state)
@@ -101,7 +118,7 @@ class GlobalStep:
         except BaseException:
             self._restore(state)
             raise
-        return jax.tree.map(local_copy, logs), state
+        return jax.tree.map(local_copy, logs), _GlobalState(*state)
 
     def _next_batch(self, iterator: Iterator[Any]) -> Any:
         """Return the global batch. With other shapes, the ranks would run different programs."""
@@ -109,10 +126,10 @@ class GlobalStep:
         # The batches of one execution are stacked, except for the last few of an epoch.
         is_list = type(batch).__name__ == "PartialBatchList"
         parts = list(batch) if is_list else [batch]
-        arrays = [x for x in keras.tree.flatten(parts) if x is not None]
+        arrays, structure = jax.tree.flatten(parts, lambda x: isinstance(x, JAXSparse))
         if not all(isinstance(x, jax.Array) and x.ndim for x in arrays):
             raise unsupported("a batch with sparse arrays or scalars", "pass dense arrays")
-        shapes = ", ".join(f"{x.dtype}{list(x.addressable_data(0).shape)}" for x in arrays)
+        shapes = ", ".join(_describe(x.dtype, x.shape, x.sharding) for x in arrays)
         group, call = current().group, CallSignature("train", shapes or "no further batch")
         try:
             group.run(call, lambda: None)
@@ -125,7 +142,7 @@ class GlobalStep:
         if batch is None:
             raise StopIteration
         axis = int(self._model.steps_per_execution > 1 and not is_list)
-        parts = keras.tree.map_structure(lambda x: _to_global(x, axis), parts)
+        parts = structure.unflatten([_to_global(x, axis) for x in arrays])
         return type(batch)(parts) if is_list else parts[0]
 
     def _check_variables(self) -> None:
@@ -160,7 +177,7 @@ class GlobalStep:
 
     def _restore(self, state: State) -> None:
         """Put the state back into the variables, which Keras has emptied for the epoch."""
-        self._model._jax_state = dict(zip(_PARTS, state, strict=True))
+        self._model._jax_state = _GlobalState(*state)._asdict()
         self._model._jax_state_synced = False
         self._model.state_sync()
 
