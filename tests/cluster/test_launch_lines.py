@@ -200,7 +200,9 @@ def test_a_script_without_a_handler_is_told_to_add_the_flag_and_then_finishes(
         declared.append(hang(name, line, HPC_DL_RUN_DIR=str(job.run)))
     control.ends_as("COMPLETED", 0)
     for job in declared:
-        job.ends_as("COMPLETED", 0)
+        # The second hang requeues the job if it is on the node of the first.
+        job.wait_for_end()
+        assert "hpc-dl: finished" in job.log, job.log
         assert re.findall(r"resuming after step (\d+)", job.log) == ["20", "40"], job.log
         assert job.weights("") == control.weights(""), job.log
 
