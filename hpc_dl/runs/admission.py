@@ -25,6 +25,7 @@ from typing import Any, NamedTuple
 from hpc_dl.cluster.launcher_env import (
     LAUNCHED,
     STARTED_BEFORE,
+    SUPERVISED_JOB,
     find_place,
     real_path,
     scheduled_job,
@@ -35,7 +36,7 @@ from hpc_dl.core.json_lines import append_line, parse_object, read_log
 from hpc_dl.core.redaction import redact_words
 from hpc_dl.core.text import shortened
 from hpc_dl.errors import CheckpointError, OptionError
-from hpc_dl.runs import experiment, sources
+from hpc_dl.runs import experiment, resuming, sources
 from hpc_dl.runs.experiment import Decision, Experiment, Process, Relation, by_name
 from hpc_dl.runs.identity import (
     CONTINUE_FROM,
@@ -47,7 +48,7 @@ from hpc_dl.runs.identity import (
     shares_with_copy,
 )
 from hpc_dl.runs.inputs import watch_configurations
-from hpc_dl.runs.run_files import SAVES, SUPERVISED_START
+from hpc_dl.runs.run_files import SAVES, SOURCES, SUPERVISED_START
 from hpc_dl.runs.sweep_task import current_task
 
 log = logging.getLogger("hpc_dl.checkpoint")
@@ -290,6 +291,9 @@ def admit(directory: Path, decision: Decision, facts: Mapping[str, Any]) -> None
         log.warning("continuing %s, which was saved by the run %s", directory, before.run)
     end = last.get(_FINISHED) if before.id == now.id else None
     _name_experiment(directory, {**facts, _FINISHED: end}, last.get("outputs", ()))
+    if SUPERVISED_JOB in os.environ:  # Without a snapshot, `resume` can tell edits only by these.
+        checksums = {name: [x, now.syntax.get(name)] for name, x in now.files.items()}
+        resuming.report(SOURCES, checksums=checksums)
     program = sources.current_program()
     command = shlex.join([program.name, *redact_words(program.arguments)])
     line = json.dumps({"key": _key(now), "command": command})

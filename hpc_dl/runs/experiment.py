@@ -50,12 +50,13 @@ _ROUNDS = 10_000
 _FORMER_ROUNDS = 50_000
 _OPTION = re.compile(r"(--[A-Za-z][\w.-]*)(?:=(.*))?|(-[A-Za-z])(.+)?", re.DOTALL)
 _ASSIGNMENT = re.compile(r"[+~]*([A-Za-z_][\w./@-]*=)([^=].*)", re.DOTALL)
-#: The variables of launchers and schedulers, which say where and how a job runs, not what it is.
+#: The variables of launchers, schedulers and logins say where and how a job runs, not what it is.
 _PLACEMENT = re.compile(
     r"(HPC_DL|SLURMD?|SBATCH|SRUN|PBS|LSB|LSF|FLUX|OAR|OMPI|PMIX?|PALS|MPI|I_MPI|MPT|MV2|JSM|UCX"
     r"|HOROVOD|TORCHELASTIC|NCCL|TORCH_NCCL|GLOO|MASTER|JAX_COORDINATOR)_.*"
     r"|((LOCAL|GROUP|NODE|ROLE|CROSS)_)?(RANK|WORLD_SIZE)|(LOCAL|CROSS)_SIZE|TF_CONFIG"
     r"|.*_VISIBLE_DEVICES|ZE_AFFINITY_MASK|.*_NUM_THREADS|TMPDIR|HOSTNAME"
+    r"|HOME|USER|LOGNAME|PWD|DISPLAY|TERM"
 )
 
 
@@ -291,7 +292,7 @@ def _different_settings(saved: Experiment, this: Process) -> list[str]:
 
 
 def is_setting(name: str) -> bool:
-    """Return False for the name of a variable that belongs to a launcher or a scheduler."""
+    """Return False for the name of a variable that belongs to a launcher, scheduler or login."""
     return not (name.startswith(VARIABLE) and _PLACEMENT.fullmatch(name.removeprefix(VARIABLE)))
 
 

@@ -16,10 +16,10 @@ from hpc_dl.runs.identity import run_directory
 from hpc_dl.runs.run_files import SAVES
 
 
-def report(event: str) -> None:
+def report(event: str, **details: object) -> None:
     """Report one of the events of `hpc_dl.runs.run_files.SAVES`. Call it on one rank only."""
     run = run_directory(os.environ)
     if run is not None and (LAUNCHED in os.environ or SUPERVISED_JOB in os.environ):
         with suppress(OSError):  # A full disk is the script's to report.
             run.mkdir(parents=True, exist_ok=True)
-            append_line(run / SAVES, json.dumps({"event": event, "time": time.time()}))
+            append_line(run / SAVES, json.dumps({"event": event, "time": time.time(), **details}))

@@ -22,6 +22,8 @@ TRAINED = "trained"
 RESUMES = "resumes"
 #: It has saved a checkpoint, or stored predictions.
 SAVED = "saved"
+#: Under ``supervise``, it has the ``checksums`` of the files that its checkpoints compare.
+SOURCES = "sources"
 #: The monitor's records of hangs, and of the last out-of-memory kill.
 HANGS = "health/hangs.jsonl"
 OOM_KILL = "health/out-of-memory.json"

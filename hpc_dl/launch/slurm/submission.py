@@ -385,6 +385,8 @@ def resume(
         options = exclusions(run, saved, saved.settings["exclude"])
         own = saved.settings.get("environment", ())
         environ = variables.restore(stored, submit_environment("", os.environ), own, warn)
+        if stored is not None:
+            variables.write(changes.replace(variables.FILE), variables.extend(stored, environ))
         if is_undecided:
             warn(f"{edits}; the job runs the submitted code, unless resumed with --code current")
         return _queue(saved, run, changes, environ, *options, script=script)

@@ -9,6 +9,7 @@ import os
 import re
 import sys
 import time
+import zlib
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import chdir
 from dataclasses import asdict, dataclass, field, replace
@@ -16,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from hpc_dl.cluster.launcher_env import HANG_TIMEOUT, STEP_TIMEOUT
+from hpc_dl.core.json_lines import parse_object, read_log
 from hpc_dl.core.processes import read_proc
 from hpc_dl.errors import OptionError
 from hpc_dl.launch.restarts.ending import FINISHED
@@ -25,10 +27,11 @@ from hpc_dl.launch.slurm.record import Record
 from hpc_dl.launch.slurm.resources import parse_option
 from hpc_dl.launch.slurm.run_changes import RunChanges
 from hpc_dl.launch.snapshot import manifest, selection
+from hpc_dl.runs import syntax
 from hpc_dl.runs.experiment import MAY_CHANGE, POSITIONAL, VARIABLE, by_name, is_setting
 from hpc_dl.runs.identity import SBATCH, named_path, read_object
 from hpc_dl.runs.inputs import CONFIGURATION
-from hpc_dl.runs.run_files import STARTS
+from hpc_dl.runs.run_files import SAVES, SOURCES, STARTS
 
 #: The run that ``resume`` has queued a job for. Unlike ``HPC_DL_RUN_DIR``, it overrides --run-dir.
 RESUMED_RUN = "HPC_DL_RESUMED_RUN"
@@ -232,7 +235,9 @@ def resume(
         if batch.moved:
             relocation.Move(batch.moved, saved.folder).check_script(text, batch.script, shown)
         is_edited = text.strip() != batch.text.strip()
-        edited = [batch.script] * is_edited + _edited_files(saved, batch.began)
+        newer = _edited_files(saved, batch.began)
+        edited = [batch.script] * is_edited
+        edited += newer if code == "current" else _changed_sources(run, newer)
         if edited and code != "current":
             raise OptionError(
                 f"{manifest.name_paths(set(edited))} changed after the last start, and a job of "
@@ -275,6 +280,8 @@ def resume(
         environ = variables.restore(
             stored, submission.submit_environment("", os.environ), own, warn
         )
+        if stored is not None:
+            variables.write(changes.replace(variables.FILE), variables.extend(stored, environ))
         environ |= {**batch.environment, RESUMED_RUN: str(run)}
         words = [f"--{name}={x}" if x else f"--{name}" for name, x in options.items()]
         words += submission.exclusions(run, saved, options.get("exclude", ""))
@@ -328,6 +335,28 @@ def _edited_files(saved: Record, since: float) -> list[str]:
         named = [x for x in words if x.endswith(CONFIGURATION) and not x.endswith(".json")]
         paths = [os.path.abspath(path) for path in (*map(str, code), *named)]
         return [path for path in paths if os.path.isfile(path) and os.path.getmtime(path) > since]
+
+
+def _changed_sources(run: Path, paths: Sequence[str]) -> Sequence[str]:
+    """Return the files that the run's checkpoints would refuse, or all if it has none of ours."""
+    known: dict[str, list[int | None]] = {}
+    for entry in read_log(run / SAVES, parse_object):
+        if entry.get("event") == SOURCES:
+            known |= entry["checksums"]
+    if not known:
+        return paths
+
+    def is_changed(path: str) -> bool:
+        # The names start at the script's directory, which may have moved.
+        names = [name for name in known if path.endswith("/" + name.rpartition("../")[2])]
+        if not names:
+            return False
+        content = manifest.read(path) or b""
+        tree = syntax.parse(content) if path.endswith(".py") else None
+        checksums = [zlib.crc32(content), *([tree.checksum] if tree else [])]
+        return not any(checksum in known[name] for name in names for checksum in checksums)
+
+    return list(filter(is_changed, paths))
 
 
 def _directives(script: str) -> set[tuple[str, str]]:

@@ -12,6 +12,7 @@ from pathlib import Path
 
 from hpc_dl.errors import DataError
 from hpc_dl.launch.slurm.record import write_private
+from hpc_dl.runs.experiment import VARIABLE, is_setting
 
 #: The file in a run directory.
 FILE = Path("slurm", "variables.json")
@@ -65,6 +66,12 @@ def read(run: Path) -> Stored | None:
             f"{path} cannot be read ({error}); remove it to resume with the variables of this shell"
         ) from error
     return stored
+
+
+def extend(stored: Stored, environ: Mapping[str, str]) -> Stored:
+    """Add the new variables of a resumed job that may affect its result, so that they stay."""
+    added = {name: x for name, x in select(environ).items() if is_setting(VARIABLE + name)}
+    return {**added, **stored}
 
 
 def restore(

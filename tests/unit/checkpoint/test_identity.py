@@ -266,6 +266,13 @@ def test_a_finished_run_compares_the_variables_that_its_code_reads(code, is_comp
     assert train() == (3, Relation.EQUAL)
 
 
+@pytest.mark.parametrize("name", ["HOME", "USER", "PWD", "DISPLAY"])
+def test_a_finished_run_continues_in_another_login(name):
+    Path("train.py").write_text(f"os.environ[{name!r}]")
+    train(variables=f"{name}=a")
+    assert train(variables=f"{name}=b") == (1, Relation.EQUAL)
+
+
 def test_an_unfinished_run_continues_whatever_variables_its_code_reads():
     Path("train.py").write_text("os.environ['PORT']")
     train(variables="PORT=1")

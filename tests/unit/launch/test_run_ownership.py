@@ -404,6 +404,10 @@ def test_variables_are_repeated_and_credentials_are_not_stored(
     assert (plain | now | {"LR": "0.1"}).items() <= job_variables().items()
     for text in ("value of LR;", "also gets DEBUG_IT from", "lacks STORE, WANDB_API_KEY,"):
         assert text in said
+    monkeypatch.delenv("DEBUG_IT")
+    hpc_dl("resume", "run")
+    assert job_variables()["DEBUG_IT"] == "1"
+    assert "renewed" not in Path("run/slurm/variables.json").read_text()
     Path("run/slurm/variables.json").write_text("[]")
     assert "remove it to resume" in hpc_dl("resume", "run", code=1).output
 

@@ -13,6 +13,7 @@ from unittest import mock
 import pytest
 from click.testing import CliRunner
 
+from hpc_dl.checkpoint import Checkpointer
 from hpc_dl.cli import main
 from hpc_dl.launch.slurm import record
 from hpc_dl.launch.slurm.supervised_resume import find_arguments
@@ -123,6 +124,38 @@ def test_an_edit_is_refused_before_the_queue_until_it_is_accepted(user: User, na
     accepted = user.start_queued()["HPC_DL_MAY_CHANGE"].split(",")
     assert "*.py" in accepted
     assert ("-*" in accepted) == (name == "job.sh")
+
+
+def test_only_an_edit_that_the_checkpoint_would_refuse_is_refused(user: User) -> None:
+    Path("train.py").write_text("LR = 1\n")
+    variables = {"HPC_DL_RUN_DIR": user.start("7")["RUN"], "HPC_DL_SUPERVISED_JOB": "7"}
+    with (
+        mock.patch.dict(os.environ, variables),
+        mock.patch.object(sys.modules["__main__"], "__file__", os.path.abspath("train.py")),
+        Checkpointer("checkpoints").track(state={"loss": 1.0}) as checkpoint,
+    ):
+        checkpoint.save(1)
+
+    def write(name: str, text: str) -> None:
+        Path(name).write_text(text)
+        os.utime(name, (2**32, 2**32))  # `cp -r` and `git checkout` renew the time, too.
+
+    write("plot.py", "")
+    write("train.py", "LR = 2\n")
+    assert "Error: train.py changed" in user.call("resume", "runs/a-7", fails=True)
+    write("train.py", "LR = (1)  # the rate\n")
+    user.call("resume", "runs/a-7")
+    assert user.start_queued()["HPC_DL_MAY_CHANGE"] == ""
+
+
+def test_a_variable_that_one_resume_adds_stays_for_the_next(user: User) -> None:
+    user.start("7")
+    with mock.patch.dict(os.environ, SEED="2", NCCL_DEBUG="INFO"):
+        user.call("resume", "runs/a-7")
+    user.start_queued()
+    user.call("resume", "runs/a-7")
+    assert "SEED=2" in user.queued("variables")
+    assert "NCCL_DEBUG=INFO" not in user.queued("variables")
 
 
 def test_the_remedy_for_another_experiment_is_one_command(user: User) -> None:
