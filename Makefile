@@ -196,7 +196,7 @@ $(OPEN_MPI_4): | .venv/stamp-python
 components:
 	-tests/cluster/packages.sh
 	$(MAKE) --no-print-directory -k -j2 IN_PARALLEL=1 horovod mock-gpus .venv/stamp-simulator \
-	    $(EXTERNAL)/trackers/stamp $(OPEN_MPI_4) mock-tensorflow
+	    $(EXTERNAL)/trackers/stamp $(OPEN_MPI_4)
 
 ecosystem: $(ECOSYSTEM)/stamp
 
@@ -226,6 +226,7 @@ test-all:
 	-$(MAKE) components
 	-$(MAKE) ecosystem
 	-$(MAKE) mock-horovod
+	-$(MAKE) mock-tensorflow
 	-$(MAKE) mock-tensorflow-horovod
 	$(MAKE) lint
 	$(PYTHON) -m pytest --suite=all --resume --area='$(AREA)' $(PYTEST_ARGS)

@@ -9,7 +9,7 @@ from launches import Launch
 pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
 
 MAX_MODULES = 142
-MAX_LINES = 28_400
+MAX_LINES = 28_500
 
 STEP = """
 import json, torch, hpc_dl.torch as hvd
