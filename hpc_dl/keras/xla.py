@@ -203,7 +203,7 @@ class CompiledStep:
         if LOSS_SCOPE in scope:
             return (
                 "its loss needs the rows, or the number of unmasked values, of all ranks. A custom "
-                "loss needs no other rows if it returns one value for each row, and not a scalar"
+                "loss needs no other rows if it returns one value for each row, from that row alone"
             )
         if layers and hasattr(layers[-1], "moving_mean"):
             return f"the layer {layers[-1].name!r} normalizes with the statistics of all ranks"

@@ -19,8 +19,10 @@ from keras_training import BACKEND, equal_on_all_ranks
 import hpc_dl.keras as hvd
 from hpc_dl.errors import OptionError
 from hpc_dl.keras.backend import to_numpy
-from hpc_dl.keras.fitting import losses
+from hpc_dl.keras.fitting import losses, patches
 from hpc_dl.training import omissions
+
+GATHERED = ("scalar", "rows and scalar", "own call")
 
 pytestmark = [
     pytest.mark.system,
@@ -203,9 +205,12 @@ def test_a_compiled_loss_without_a_reduction_is_a_sum(package):
 
 @pytest.mark.skipif(BACKEND == "jax", reason="there, the step has all rows")
 @pytest.mark.parametrize(
-    "kind", ["rows", "flat", "keras", "forward pass", "larger batch", "sum", "scalar"]
+    "kind",
+    ["rows", "flat", "keras", "forward pass", "larger batch", "sum", "super call", *GATHERED],
 )
-def test_only_a_scalar_loss_of_a_divided_batch_is_gathered(kind, monkeypatch):
+def test_only_a_loss_that_relates_the_rows_of_a_divided_batch_is_gathered(kind, monkeypatch):
+    if kind == "own call" and not patches._has_call_of_compiled_loss():
+        pytest.skip("this Keras calls a compiled loss directly")
     ops = keras.ops
     squared = keras.losses.MeanSquaredError()
     x = np.random.default_rng(0).normal(size=(4 * hvd.size(), 3)).astype("float32")
@@ -221,14 +226,23 @@ def test_only_a_scalar_loss_of_a_divided_batch_is_gathered(kind, monkeypatch):
             return squared(y_true, y_pred)
         if kind == "forward pass":  # It could not take the rows of other ranks.
             return ops.mean(errors + ops.square(model.layers[0].kept))
+        if kind == "rows and scalar":
+            return ops.mean(errors, axis=1) + ops.sum(errors) / ops.sum(ops.square(y_true))
         if kind in ("rows", "flat"):
             return ops.mean(errors, axis=1) if kind == "rows" else ops.reshape(errors, (-1,))
         return ops.sum(errors) if kind == "sum" else ops.mean(errors)
 
+    class OwnCall(keras.losses.MeanSquaredError):
+        def __call__(self, y_true, y_pred, sample_weight=None):
+            if kind == "super call":
+                return super().__call__(y_true, y_pred, sample_weight)
+            return ops.std(y_true - y_pred)
+
     def make():
         keras.utils.set_random_seed(0)
         made = keras.Sequential([keras.Input((3,)), Keeping(3)])
-        made.compile(keras.optimizers.SGD(0.01), loss, jit_compile=False)
+        compiled = OwnCall() if kind.endswith("call") else loss
+        made.compile(keras.optimizers.SGD(0.01), compiled, jit_compile=False)
         return made
 
     model = make()
@@ -240,7 +254,7 @@ def test_only_a_scalar_loss_of_a_divided_batch_is_gathered(kind, monkeypatch):
     is_divided = kind != "larger batch"
     hvd.fit(model, x, x, len(x) if is_divided else 4, 2, verbose=0, global_batch=is_divided)
     np.testing.assert_allclose(model.get_weights()[0], expected, atol=1e-5)
-    assert gather.called == (kind == "scalar")
+    assert gather.called == (kind in GATHERED)
 
 
 @pytest.mark.slow

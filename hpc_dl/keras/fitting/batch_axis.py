@@ -3,6 +3,9 @@
 The length of an axis does not tell: a vector of 8 class scores may meet a rank with 8 rows, and the
 ranks would then disagree. So Keras' shape inference evaluates the script's code for two numbers of
 rows. It does that once, with placeholders, and updates no variable.
+
+A row's value may still depend on other rows, as when a scalar Dice loss is added to the
+cross-entropy of each pixel. Only numbers show that, so such a loss is also tried on synthetic rows.
 """
 
 from collections.abc import Callable
@@ -12,10 +15,11 @@ from enum import Enum, auto
 from typing import Any
 
 import keras
+import numpy as np
 from keras import ops
 from keras.src.backend import compute_output_spec
 
-from hpc_dl.keras.backend import NAME, Tensor, is_traced
+from hpc_dl.keras.backend import NAME, Tensor, is_traced, outside_graph, to_numpy
 from hpc_dl.keras.rank_weights import WeightedStep, running
 from hpc_dl.training.keras_api import is_keras2
 
@@ -23,6 +27,8 @@ type Shape = tuple[int | None, ...]
 
 #: Not 1, because scripts squeeze such axes.
 _ROWS = (2, 3)
+#: The length of a synthetic row's axis that may have any length.
+_ANY_LENGTH = 32
 
 
 class Result(Enum):
@@ -33,7 +39,7 @@ class Result(Enum):
     KERAS_LOSS = auto()
     """The result of one of Keras' losses for its rows, which already accounts for all ranks."""
     WHOLE_BATCH = auto()
-    """A scalar, or another value without a batch axis."""
+    """A scalar, or another value that depends on several rows."""
 
 
 def is_part_of_keras(thing: object) -> bool:
@@ -58,6 +64,59 @@ def _find_result(step: WeightedStep, loss: Any, y_true: Any, y_pred: Any) -> Res
     if not (_holds_rows(step, y_true) and _holds_rows(step, y_pred)):
         return Result.OWN_ROWS
     arguments = [ops.convert_to_tensor(x, getattr(loss, "dtype", None)) for x in (y_true, y_pred)]
+    result = _result_by_shape(step, loss, arguments)
+    with suppress(Exception):  # The script's code may reject synthetic rows.
+        if result is Result.OWN_ROWS and _relates_rows(loss, arguments):
+            return Result.WHOLE_BATCH
+    return result
+
+
+def _relates_rows(loss: Any, arguments: list[Tensor]) -> bool:
+    """Return whether a synthetic batch has other values than its two parts. All ranks agree."""
+    generator = np.random.default_rng(0)
+
+    def draw(like: Tensor, rows: int) -> Any:
+        shape = rows, *(_ANY_LENGTH if n is None else n for n in like.shape[1:])
+        return generator.random(shape, np.float32)
+
+    # The parts differ in their means, because the statistics of large images would coincide.
+    targets = [draw(arguments[0], _ROWS[0]) < 0.3, draw(arguments[0], _ROWS[1]) < 0.8]
+    predictions = [draw(arguments[1], _ROWS[0]) / 2, draw(arguments[1], _ROWS[1])]
+    batches = [*zip(targets, predictions, strict=True)]
+    batches.append((np.concatenate(targets), np.concatenate(predictions)))
+    dtypes = [keras.backend.standardize_dtype(x.dtype) for x in arguments]
+
+    def evaluate() -> list[Tensor]:
+        # On a GPU, an index that is out of range would end the process.
+        with keras.device("cpu:0"), keras.StatelessScope(), running(None):
+            return [_unreduced(loss)(*map(ops.cast, batch, dtypes)) for batch in batches]
+
+    *parts, whole = (np.ravel(x) for x in _without_effects(evaluate))
+    # The batch axis need not be the first one.
+    apart, together = np.sort(np.concatenate(parts)), np.sort(whole)
+    return apart.size != together.size or not np.allclose(apart, together, 1e-4, 1e-6, True)
+
+
+def _without_effects(evaluate: Callable[[], list[Tensor]]) -> list[Any]:
+    """Return results as arrays, and keep torch's generator or TensorFlow's variables unchanged."""
+    if NAME == "torch":
+        import torch
+
+        with torch.random.fork_rng(devices=[]):
+            return [to_numpy(x) for x in evaluate()]
+    import tensorflow as tf
+
+    with outside_graph():
+        function = tf.function(evaluate, autograph=False).get_concrete_function()
+        kept = [(variable, variable.read_value()) for variable in function.variables]
+        try:
+            return [x.numpy() for x in function()]
+        finally:
+            for variable, value in kept:
+                variable.assign(value)
+
+
+def _result_by_shape(step: WeightedStep, loss: Any, arguments: list[Tensor]) -> Result:
     # The script's code may raise any error for placeholders, or for other rows than its rank's.
     with suppress(Exception):
         return _infer_result(step, loss, arguments)

@@ -26,6 +26,7 @@ def install(package: str) -> None:
     patches: list[Patch] = [_build_from_share, _build_from_share_in_keras2]
     if NAME != "jax":  # There, the step sees the whole batch.
         patches += [_call_losses, _weigh_means, _sum_added_losses, _sum_added_losses_in_keras2]
+        patches += [_call_compiled_losses]
         patches += [_reduce_losses, _reduce_losses_in_keras2, _cover_sparse_focal_loss]
     for each in patches:
         each.install()
@@ -111,6 +112,29 @@ def _replace_call(kind: Any) -> None:
         return losses.call_loss(original, loss, y_true, y_pred, sample_weight)
 
     kind.__call__ = call
+
+
+def _has_call_of_compiled_loss() -> bool:
+    return hasattr(sys.modules["keras.src.trainers.compile_utils"].CompileLoss, "_call_loss")
+
+
+@patch(
+    "keras.src.trainers.compile_utils",
+    replaces=["CompileLoss._call_loss"],
+    feature=_FEATURE,
+    required=True,
+    only_if=_has_call_of_compiled_loss,
+)
+def _call_compiled_losses(module: Any) -> None:
+    original = module.CompileLoss._call_loss
+
+    @_unconverted
+    @functools.wraps(original)
+    def call(container: Any, loss: Any, *args: Any, **kwargs: Any) -> Any:
+        loss = functools.partial(losses.call_compiled_loss, loss)
+        return original(container, loss, *args, **kwargs)
+
+    module.CompileLoss._call_loss = call
 
 
 def _has_sparse_focal_call() -> bool:
