@@ -364,6 +364,20 @@ def test_a_resume_restores_frozen_layers(package, remakes, folder):
     assert furthest(train("parts"), expected) == 0
 
 
+def test_a_resume_keeps_the_frozen_weights_that_the_first_step_creates(folder):
+    def train(name, *callbacks):
+        keras.utils.set_random_seed(0)
+        layers = [keras.layers.BatchNormalization(name="norm"), keras.layers.Dense(1, name="out")]
+        model = keras.Sequential(layers, name="unbuilt")
+        model.compile("sgd", "mse", jit_compile=False)
+        hvd.fit(model, X, Y, 6, callbacks=[saving(folder / name), *callbacks], **QUIET)
+        return model.get_weights()
+
+    with pytest.raises(InterruptedError):
+        train("parts", before_batch(keras, 1, crash))
+    assert furthest(train("parts"), train("whole")) == 0
+
+
 @without_jax
 def test_a_resume_with_a_checkpointer_restores_frozen_layers_and_seeds(folder):
     def train(name, *callbacks):

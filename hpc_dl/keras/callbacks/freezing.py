@@ -31,6 +31,9 @@ class FrozenLayers:
         """The training function that has the flags `_traced`."""
         self._is_restored = False
         """Whether that function has not run since a restore."""
+        self._has_begun = False
+        self._count: int | None = None
+        """The number of weights before the first step, until that step has run."""
 
     def state(self) -> str:
         """Return the flags, as one entry of a checkpoint."""
@@ -63,13 +66,19 @@ class FrozenLayers:
     def before_step(self) -> None:
         """Follow the training function. Call this before any callback wraps it for one batch."""
         self._note_function()
+        if not self._has_begun:
+            self._has_begun = True
+            self._count = len(_weights(self._model))
         if self._is_restored:
             self._is_restored = False
             if backend.NAME == "tensorflow" and not self._model.run_eagerly:
                 self._trace_as_before()
 
     def _note_function(self) -> None:
-        if self._model.train_function is not self._function:
+        # On TensorFlow, the first step may build the model, and create weights that are frozen.
+        has_grown = self._count is not None and self._count != len(_weights(self._model))
+        self._count = None
+        if has_grown or self._model.train_function is not self._function:
             self._function = self._model.train_function
             self._traced = _read(self._model)
             self._is_restored = False
