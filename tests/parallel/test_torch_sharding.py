@@ -590,13 +590,14 @@ def test_a_deleted_optimizer_and_its_model_are_freed(shard, device):
 @several
 def test_gradients_go_with_their_optimizer_and_the_model_trains_on():
     net = model()
-    optimizer = optimizer_of(net, shard="optimizer")
+    optimizer = optimizer_of(net, shard="optimizer", guard=False)  # The ranks part at the end.
     visible = weakref.ref(train(net, optimizer)[0].weight.grad._owner)
     del optimizer
     assert is_freed(visible)
     with pytest.raises(UnsupportedError, match=r"optimizer .* deleted.* zero_grad"):
         net[0].weight.grad.norm()
     train(net, torch.optim.SGD(net.parameters(), 0.1))
+    hvd.barrier()
 
 
 @pytest.mark.slow
