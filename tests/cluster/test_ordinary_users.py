@@ -35,7 +35,7 @@ def test_the_batch_script_of_the_readme(site: UsersCluster) -> None:
     job = site.run_as("alice", "sbatch", *options, *batch).strip()
     assert site.status("bob", job)["state"] == "finished"
     assert list(site.users.project.glob("checkpoints/step-000000010.*/manifest.json"))
-    assert "--hub_token (hidden)" in site.run_as("bob", "hpc-dl", "logs", job)
+    assert "--hub_token ..." in site.run_as("bob", "hpc-dl", "logs", job)
     assert site.users.readable_with("bob", SECRET) == []
 
 

@@ -10,7 +10,7 @@ from mock_gpus import take_stray_contexts
 
 from .test_scripts import slurm
 
-pytestmark = [pytest.mark.system, pytest.mark.needs("mock_tensorflow")]
+pytestmark = [pytest.mark.slow, pytest.mark.needs("mock_tensorflow")]
 
 TRAINING = ROOT / "tests/support/keras_on_gpus.py"
 
@@ -41,7 +41,6 @@ def python(*arguments, **variables):
     return done.stdout + done.stderr
 
 
-@pytest.mark.slow
 def test_keras_trains_on_two_gpus(hpc_dl):
     output = hpc_dl("launch", "-n", 2, "--max-restarts=0", TRAINING)
     assert "using NCCL on 2 GPUs" in output
@@ -52,12 +51,10 @@ def test_keras_trains_on_two_gpus(hpc_dl):
     assert output.count("TensorFlow is built for CUDA 12 and torch for CUDA 13") == 1
 
 
-@pytest.mark.slow
 def test_the_control_without_hpc_dl():
     assert python(MOCK_GPUS / "tensorflow_gpu/check.py").count("as on the CPU") == 2
 
 
-@pytest.mark.slow
 def test_a_killed_job_resumes(hpc_dl, carrier):
     output = hpc_dl("launch", "-n", 2, "--max-restarts=1", TRAINING, "saved")
     assert output.count(f"using {carrier} on 2") == 2
@@ -66,7 +63,6 @@ def test_a_killed_job_resumes(hpc_dl, carrier):
     assert ("through the host" in output) == (carrier == "MPI")
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(600, method="signal")  # so that the cluster is taken down
 @pytest.mark.needs("slurm")
 def test_two_slurm_nodes(tmp_path, monkeypatch, carrier):
@@ -104,14 +100,12 @@ with tf.device(hvd.device()):
 """
 
 
-@pytest.mark.slow
 def test_a_script_that_initializes_tensorflow_early_can_place_its_model(launch, carrier):
     output = launch(PLACED_BY_SCRIPT, "--max-restarts=0", MOCK_GPU_EXCLUSIVE="0", CARRIER=carrier)
     assert "tf.device(hvd.device())" in output
     take_stray_contexts()  # TensorFlow has opened every GPU.
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("mask", "warnings"), [("0,1", 1), ("", 0)])
 def test_a_tensorflow_without_its_cuda_libraries_is_explained(launch, mask, warnings):
     script = "import hpc_dl.tensorflow as hvd; hvd.init(); assert hvd.device() == '/CPU:0'"
@@ -122,7 +116,6 @@ def test_a_tensorflow_without_its_cuda_libraries_is_explained(launch, mask, warn
     assert output.count(cause) == warnings
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("mask", ["7", "1"])
 def test_a_torch_that_sees_no_gpu_is_explained(mask):
     output = python("-c", "import hpc_dl.torch as hvd; hvd.init()", CUDA_VISIBLE_DEVICES=mask)
@@ -156,7 +149,6 @@ print("NCCL from", sorted(providers))
 """
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("first", ["tensorflow", "hpc_dl.tensorflow", "hpc_dl.keras"])
 def test_torch_gets_its_own_nccl_or_a_warning(first):
     """This runs with the real libraries, because the mock would shadow both."""
