@@ -80,7 +80,7 @@ def test_the_next_start_leaves_a_slow_node_out(
     cluster: Cluster, tmp_path: Path, script: Path
 ) -> None:
     often = ("--set", "environment.HPC_DL_STEP_TIMES_SECONDS=1", "--set", "warn_seconds=5")
-    options = ("--nodes", 2, "--time", 60, "--exclude-slow", 1.5, "--run-dir", "run")
+    options = ("--nodes", 2, "--time", 60, "--exclude-slow", 1.5, "--run-dir", "run", "--resumes")
     cluster.submit(tmp_path, script, *PLAIN, *often, *options, "--", "--slow")
     run = tmp_path / "run"
     assert wait_until(lambda: "leaves this node out" in log_of(run), 2 * TIMEOUT), log_of(run)
