@@ -27,6 +27,7 @@ from hpc_dl.checkpoint.rehearsal.records import (
     write_event,
 )
 from hpc_dl.cluster.launcher_env import process_group_size
+from hpc_dl.core import file_events
 from hpc_dl.core.file_events import FileEvent
 from hpc_dl.errors import Interrupted
 from hpc_dl.health import instrumentation
@@ -39,7 +40,12 @@ from hpc_dl.world import CallSignature
 _MOST_DATASETS = 8
 _PACKAGE = f"{Path(__file__).parents[2]}/"
 #: These files only watch a write, so they are not its author.
-_WATCHERS = (f"{Path(__file__).parent}/", instrumentation.__file__, os.path.dirname(os.__file__))
+_WATCHERS = (
+    f"{Path(__file__).parent}/",
+    file_events.__file__,
+    instrumentation.__file__,
+    os.path.dirname(os.__file__),
+)
 
 
 @dataclass(eq=False)
