@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from hpc_dl.launch.slurm.submission import submit_environment
 from hpc_dl.launch.snapshot import manifest, storage
 from unit.launch.test_slurm_snapshot import PATH, create, python, run_job, submit
 from unit.launch.test_slurm_submission import here, hpc_dl, no_package_list  # noqa: F401
@@ -134,3 +135,8 @@ def test_a_snapshot_of_an_earlier_release_is_read_by_its_own_reader(project: Pat
     done = python("-m", "hpc_dl.launch.worker", "train.py", HPC_DL_SNAPSHOT=str(folder))
     assert done.stdout == "v1\n"
     assert "reads the current purged.py" in done.stderr
+
+
+def test_a_job_that_a_rank_submits_has_no_wrappers() -> None:
+    inside = {"HPC_DL_SNAPSHOT": "/s", "HPC_DL_MIRROR": "/m", "PATH": "/m/.hpc-dl/bin:/bin"}
+    assert submit_environment("", inside)["PATH"] == "/bin"
