@@ -1,4 +1,4 @@
-"""What launchers and schedulers tell a process: its rank, its peers, its deadline and its key.
+"""Read a process's rank, peers, deadline and key from launchers and schedulers.
 
 This file imports nothing, because the supervisor uses modules of this package under Python 3.6.
 """

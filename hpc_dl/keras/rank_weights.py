@@ -41,7 +41,7 @@ class WeightedStep:
     batch: Any
     """This rank's share of the batch."""
     findings: dict[Any, Any]
-    """What earlier steps of this model have inferred about the shapes of its losses."""
+    """The shapes of this model's losses, as inferred in earlier steps."""
     inner_losses: list[tuple[Tensor, Tensor]] | None = None
     """During such an inference, the predictions and the result of each Keras loss."""
     loss: Any = None

@@ -1,1 +1,1 @@
-"""What the adapters, the data sources and the checkpoints share about a script's training loop."""
+"""State of the training loop that the adapters, data sources and checkpoints share."""

@@ -14,7 +14,7 @@ _MAX_LISTED_RANKS = 8
 #: The kinds of the calls that reduce the gradients of a step.
 _STEP = ("plan", "reduce")
 _SKIP_TOGETHER = (
-    "To skip a batch, let all ranks decide alike, as in "
+    "To skip a batch, make the same decision on all ranks, as in "
     "`if not hvd.allreduce(loss.detach()).isfinite(): continue`"
 )
 

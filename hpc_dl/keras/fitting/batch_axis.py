@@ -32,7 +32,7 @@ _ANY_LENGTH = 32
 
 
 class Result(Enum):
-    """What the function of a loss returns."""
+    """The kind of value that a loss function returns."""
 
     OWN_ROWS = auto()
     """A value for each row, or anything else that a rank must compute from its own rows."""

@@ -17,7 +17,7 @@ OOM_SECONDS = 300.0
 
 
 class Reports(NamedTuple):
-    """What the script has reported in one start, through `hpc_dl.runs.resuming`."""
+    """The script's reports in one start, from `hpc_dl.runs.resuming`."""
 
     has_trained: bool = False
     resumes: bool = False

@@ -326,7 +326,7 @@ def _script_arguments(command: Sequence[str]) -> Sequence[str]:
 def _edited_files(saved: Record, since: float) -> list[str]:
     """Return the project's code and the command's configurations that are newer than a start.
 
-    Checksums would delay every start. What the times miss is left to the experiment check.
+    Not every script records checksums. The experiment check catches edits that the times miss.
     """
     with chdir(saved.folder):
         code = selection.select(["-m", *saved.command], with_configuration=False).files
