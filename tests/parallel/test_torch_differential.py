@@ -295,6 +295,8 @@ def compare(seed: int, device: torch.device) -> None:
     held_out = draw_batch(draw, draw.choice([2, 7, 13]), is_padded=True)
     alone = Model(case, seed)
     model = hvd.SyncBatchNorm.convert_sync_batchnorm(copy.deepcopy(alone)).to(device)
+    if case.is_tied:  # The move to the simulator replaces each parameter.
+        model.output.weight = model.words.weight
     try:
         train_alone(alone, case, steps)
         train_on_ranks(model, case, steps)
