@@ -153,6 +153,32 @@ def test_beside_other_process_groups_no_bucket_is_held(device, monkeypatch):
     assert set(threads) == {False}
 
 
+@pytest.mark.timeout(100)
+@pytest.mark.parametrize("bucket_bytes", [64, 1 << 20])
+def test_the_agreement_of_a_second_optimizer_blocks_no_bucket(bucket_bytes, device, monkeypatch):
+    """Rank 0 completes no gradient of the second one before it waits for the first one's sum."""
+    monkeypatch.setattr("hpc_dl.torch.sync.buckets.DEVICE_BUCKET_BYTES", bucket_bytes)
+
+    def train(device):
+        net = nn.ParameterList(torch.ones(3, dtype=torch.float64) for _ in range(5)).to(device)
+        optimizers = [
+            hvd.DistributedOptimizer(torch.optim.SGD(part, lr=0.01), backward_passes_per_step=2)
+            for part in ([net[4], net[3], net[0]], [net[2], net[1]])
+        ]
+        for step in range(WARMUP + 4):
+            net.zero_grad()
+            for skipped in ((0, 2), (0,)) if hvd.rank() == 0 and step > WARMUP else ((), ()):
+                x = torch.full((3,), 1.0 + hvd.rank(), dtype=torch.float64).to(device)
+                for number, p in enumerate(net):
+                    x = x if number in skipped else x * p
+                x.sum().backward()
+            for optimizer in optimizers:
+                optimizer.step()
+        return net
+
+    assert furthest(train(device), train("cpu")) < 1e-10
+
+
 def test_batch_mean_adds_one_agreement_in_forward(device, monkeypatch):
     monkeypatch.setattr(in_hand, "is_divided", True)
     monkeypatch.setattr(in_hand, "weight", 1.0 + hvd.rank())
