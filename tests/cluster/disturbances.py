@@ -125,7 +125,7 @@ def first_steps(run: Path) -> list[int]:
 
 def wait_for_the_end(run: Path) -> None:
     """Wait until a job has finished, and its supervisor has recorded that."""
-    ends = ("hpc-dl: finished", "hpc-dl: failed", "hpc-dl: nothing to do")
+    ends = ("hpc-dl: finished", "hpc-dl: failed", "hpc-dl: nothing to do", "; not restarted, ")
     assert wait_until(lambda: any(end in log_of(run) for end in ends), 2 * TIMEOUT), log_of(run)
     assert ends[0] in log_of(run), log_of(run)
     # The supervisor logs the end first, and releases the run directory last.

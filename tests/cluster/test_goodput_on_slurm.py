@@ -35,7 +35,8 @@ dist.destroy_process_group()
 def test_both_starts_of_an_unchanged_script_count(cluster: Cluster, tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(SCRIPT)
     size = ("--nodes", 2, "--tasks-per-node", 1)
-    cluster.submit(tmp_path, "train.py", *size, "--set", "preflight=false", "--run-dir", "run")
+    options = ("--resumes", "--set", "preflight=false", "--run-dir", "run")
+    cluster.submit(tmp_path, "train.py", *size, *options)
     wait_for_the_end(tmp_path / "run")
     (status,) = json.loads(cluster.hpc_dl(tmp_path, "status", "run", "--json").stdout)
     starts = [[x.time for x in history(tmp_path / "run") if x.start == n] for n in range(2)]

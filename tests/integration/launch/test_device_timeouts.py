@@ -44,15 +44,16 @@ def layers(*more):
     torch.manual_seed(0)
     return nn.Sequential(nn.Linear(4, 4), *more, nn.Linear(4, 4))
 
-def data_parallel(norm=nn.BatchNorm1d, before_step=lambda: None, **options):
+def data_parallel(norm=nn.BatchNorm1d, in_backward=lambda: None, **options):
     model = layers(norm(4)).to(device)
     hvd.broadcast_parameters(model.state_dict())
     sgd = torch.optim.SGD(model.parameters(), 0.01)
     optimizer = hvd.DistributedOptimizer(sgd, model.named_parameters(), **options)
     def step():
         optimizer.zero_grad()
-        model(x).sum().backward()
-        before_step()
+        hidden = model[0](x)
+        hidden.register_hook(lambda _: in_backward() and None)
+        model[1:](hidden).sum().backward()
         optimizer.step()
     return step
 
@@ -108,8 +109,8 @@ CASES = {
     "ddp_hook": ddp_hook,
     "pipeline": pipelined,
     "frozen_stage": lambda: pipelined(frozen=True),
-    "barrier_in_step": lambda: data_parallel(before_step=lambda: (validate(), hvd.barrier())),
-    "in_step": lambda: data_parallel(before_step=validate),
+    "barrier_in_step": lambda: data_parallel(in_backward=lambda: (validate(), hvd.barrier())),
+    "in_step": lambda: data_parallel(in_backward=validate),
 }
 for case in sys.argv[1:]:
     step, is_due = CASES[case](), False

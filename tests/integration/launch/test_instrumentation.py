@@ -103,7 +103,8 @@ def python(folder: Path, script: str, before: str = "") -> str:
         check=False,
     )
     assert done.returncode == 0, done.stdout + done.stderr
-    return done.stdout
+    # torch's log lines start with the time and the process ID.
+    return re.sub(r"(?m)^[IWE]\d{4} [\d:.]+ \d+ ", "", done.stdout)
 
 
 @pytest.mark.slow

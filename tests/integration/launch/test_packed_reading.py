@@ -66,7 +66,7 @@ rank, size, per_node, batch_size, epochs = world.rank(), world.size(), *map(int,
 os.makedirs(f"pids/{os.getpid()}")
 blocks = data.blocks([r // per_node for r in range(size)], window=4)
 sampler = ShardedSampler(len(data), rank, size, batch_size, blocks=blocks)
-read(sampler, epochs, lambda *_: time.sleep(0.005), every_steps=3)
+read(sampler, epochs, lambda *_: time.sleep(0.005), every_steps=3, may_change=["positional"])
 """
 
 

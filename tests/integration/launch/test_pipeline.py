@@ -105,7 +105,8 @@ def train(stages, first, way):
     optimizer = hvd.DistributedOptimizer(
         sgd(model), model.named_parameters(), process_set=mesh.data, **options
     )
-    with Checkpointer(f"{folder}/{way}").track(model=model, optimizer=optimizer) as checkpoint:
+    checkpoint = Checkpointer(f"{folder}/{way}", may_change=["model", "positional"])
+    with checkpoint.track(model=model, optimizer=optimizer):
         assert (checkpoint.restore() or 0) == first
         for x in map(own, (first, first + 1)):
             optimizer.zero_grad()
