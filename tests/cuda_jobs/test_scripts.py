@@ -176,3 +176,20 @@ for dataset in (Noisy(), Stream()):
             assert worker["state"]["random"] == (1, 2) and not worker["state"]["tensor"].is_pinned()
 print("pinned")"""
     assert "pinned" in launch(script, ranks=1)
+
+
+#: Without an optimizer, nothing has imported Dynamo before the first call.
+INFERENCE = """
+import torch
+import hpc_dl.torch as hvd
+
+hvd.init()
+function = hvd.graphed(lambda x: (2 * x).sum())
+for _ in range(8):
+    assert function(torch.ones(4, device=hvd.device())).item() == 8
+assert function.replays, function.reason
+"""
+
+
+def test_a_script_without_an_optimizer_is_replayed(launch):
+    launch(INFERENCE, ranks=1)

@@ -33,7 +33,7 @@ def strides_of(x: Any) -> tuple[int, ...] | None:
     Like pickle, this keeps only the Fortran order of a NumPy array.
     """
     if isinstance(x, np.ndarray):
-        return c_strides(x.shape[::-1])[::-1] if np.isfortran(x) else None
+        return c_strides(x.shape[::-1])[::-1] if x.flags.fnc else None
     torch = sys.modules.get("torch")
     if torch is None or not isinstance(x, torch.Tensor) or x.numel() < 2:
         return None

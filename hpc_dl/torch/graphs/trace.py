@@ -1,5 +1,6 @@
 """Observe one call of a step: its operators, the Python code that it runs, and its obstacles."""
 
+import importlib
 import sys
 import threading
 from collections.abc import Callable, Iterator
@@ -99,6 +100,8 @@ class Trace(TorchDispatchMode):
             self.stay_eager("other tools use all ids of sys.monitoring")
             yield
             return
+        # A dispatch mode imports this in its first operator, which would count as the step's code.
+        importlib.import_module("torch._dynamo")
         monitoring.use_tool_id(tool, "hvd.graphed")
         replay.recorders.append(self)
         try:
