@@ -142,7 +142,8 @@ def test_a_job_that_may_not_be_requeued_saves_and_can_be_continued(
     assert (status["state"], status["code"]) == ("stopped", 75)
     assert f"`hpc-dl resume runs/train-{job.id}`" in status["said"]
     for _ in range(2):  # A new job also runs if the run has finished, for example to train longer.
-        again = Job(cluster, tmp_path, "srun", NUMPY, HPC_DL_RUN_DIR=str(job.run))
+        variables = {"HPC_DL_RUN_DIR": str(job.run), "HPC_DL_MAY_CHANGE": "positional"}
+        again = Job(cluster, tmp_path, "srun", NUMPY, **variables)
         again.ends_as("COMPLETED", 0)
         assert "resuming after step" in again.hpc_dl("logs")
 
@@ -277,18 +278,18 @@ def test_the_id_of_an_array_stands_for_all_its_tasks(cluster: Cluster, tmp_path:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("array", "state"), [("1-2", "failed"), ("1-2%1", "finished"), ("1-2 -dsingleton", "finished")]
+    ("may_change", "state"), [("", "failed"), ("SLURM_ARRAY_TASK_ID", "finished")]
 )
-def test_only_a_chain_may_end_with_the_weights_of_another_task(
-    cluster: Cluster, tmp_path: Path, array: str, state: str
+def test_a_task_continues_the_checkpoints_of_another_only_if_that_is_accepted(
+    cluster: Cluster, tmp_path: Path, may_change: str, state: str
 ) -> None:
     source = NUMPY.replace("finish(state", "    checkpoint.save(500)\nfinish(state")
-    in_turn = ("--nodes=1", "--nodelist=h1", "--exclusive")
-    job = Job(cluster, tmp_path, "srun", source, *f"--array={array}".split(), *in_turn)
+    in_turn = ("--array=1-2%1", "--nodes=1")
+    job = Job(cluster, tmp_path, "srun", source, *in_turn, HPC_DL_MAY_CHANGE=may_change)
     job.wait_for_end()
     assert job.status(task="_1")["state"] == "finished"
     assert job.status(task="_2")["state"] == state
-    assert f"task {job.id}_1" in job.log
+    assert ("differs in SLURM_ARRAY_TASK_ID" in job.log) == (state == "failed"), job.log
 
 
 @pytest.mark.slow
@@ -352,8 +353,8 @@ def test_two_commands_of_one_job_cannot_share_a_run(cluster: Cluster, tmp_path: 
     shared = submit(cluster, tmp_path / "shared", lines("", ""), source)
     apart = submit(cluster, tmp_path / "apart", lines("--run-dir a", "--run-dir b"), source)
     shared.wait_for_end()
-    assert "give each command its own --run-dir" in shared.log
-    assert shared.log.count("trained") == 1
+    assert "give each its own --run-dir" in shared.log
+    assert shared.log.count("trained") <= 1  # The job ends as soon as the refusal is noticed.
     apart.ends_as("COMPLETED", 0)
     assert sorted(re.findall(r"trained (\w)", apart.log)) == ["a", "b"]
 

@@ -138,7 +138,7 @@ def test_copies_of_stages_train_like_one_process_and_resume_in_other_divisions(
     for ranks, first, divisions in ((4, 0, (2, 4)), (1, 4, (1,))):
         done = launch(COPIES, tmp_path, first, *divisions, ranks=ranks, options=("--no-prefix",))
         assert done.code == 0, done.err
-        assert "differ" not in done.err  # Checkpoints warn of copies that are not equal.
+        assert "replicas of the same shard differ" not in done.err
         said += done.out
     layers = {"2 x 2": ("01", "01", "23", "23"), "4 x 1": "0123", "1 x 1": ("0123",)}
     assert sorted(said.splitlines()) == sorted(
