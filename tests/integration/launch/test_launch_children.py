@@ -11,7 +11,6 @@ pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
 
 
 #: What children of the ranks print, and then the ranks.
-SAID = (["child of 2", "itself of 2"], ["child of 1", "child of 2", "itself of 2"])
 
 
 def test_nothing_is_left_when_the_launcher_is_killed(start: Start) -> None:
@@ -76,21 +75,25 @@ def test_launches_can_be_nested(launch: Launch, tmp_path: Path) -> None:
     assert done.out.count("inner 2 merged None") == 2, os.linesep.join((done.out, done.err))
 
 
-def test_a_child_is_no_rank_unless_it_joins_instead_of_the_script(launch: Launch) -> None:
-    child = "from hpc_dl import world; world.init_framework(); print('child of', world.size())"
-    done = launch(
-        "import subprocess\n"
-        f"def child(): subprocess.run([sys.executable, '-c', {child!r}], check=True)\n"
-        "child()\n"
-        "from hpc_dl import world\n"
-        "world.init_framework()\n"
-        "print('itself of', world.size(), flush=True)\n"
-        "if RANK == 1: child()",
-        options=("--timeout", 200),
-    )
+CHILD = """
+import subprocess
+from hpc_dl import world
+
+def child():
+    code = "from hpc_dl import world; world.init_framework(); print('child of', world.size())"
+    subprocess.run([sys.executable, "-c", code], check=True)
+"""
+
+
+def test_a_child_joins_instead_of_a_script_that_has_not(launch: Launch) -> None:
+    done = launch(f"{CHILD}child()")
     assert done.code == 0, done.err
-    said = sorted(done.out.splitlines())
-    assert said == [f"[{r}] {line}" for r in (0, 1) for line in SAID[r]], done.err
+    assert sorted(done.out.splitlines()) == ["[0] child of 2", "[1] child of 2"], done.err
+
+
+def test_a_child_of_a_rank_is_alone(launch: Launch) -> None:
+    done = launch(f"{CHILD}world.init_framework()\nif RANK == 1: child()")
+    assert (done.code, done.out) == (0, "[1] child of 1\n"), done.err
     assert "rank 1 of a job has started this process, which is not a rank itself" in done.err
 
 
