@@ -10,9 +10,6 @@ from waiting import wait_until
 pytestmark = [pytest.mark.system, pytest.mark.needs("mpirun")]
 
 
-#: What children of the ranks print, and then the ranks.
-
-
 def test_nothing_is_left_when_the_launcher_is_killed(start: Start) -> None:
     job = start(f"print(os.getpid(), flush=True); {WAIT_FOR_EVER}")
     pids = pids_of(job)
