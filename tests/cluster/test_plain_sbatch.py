@@ -289,7 +289,7 @@ def test_a_task_continues_the_checkpoints_of_another_only_if_that_is_accepted(
     job.wait_for_end()
     assert job.status(task="_1")["state"] == "finished"
     assert job.status(task="_2")["state"] == state
-    assert ("differs in SLURM_ARRAY_TASK_ID" in job.log) == (state == "failed"), job.log
+    assert "differs in SLURM_ARRAY_TASK_ID" in job.log
 
 
 @pytest.mark.slow

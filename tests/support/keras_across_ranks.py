@@ -39,7 +39,13 @@ class Latest(keras.metrics.Metric):
 
     def __init__(self):
         super().__init__(name="latest")
-        self.value = self.add_variable((), "zeros", aggregation="mean", name="value")
+        if IS_KERAS2:
+            import tensorflow as tf
+
+            mean = tf.VariableAggregation.MEAN
+            self.value = self.add_weight("value", initializer="zeros", aggregation=mean)
+        else:
+            self.value = self.add_variable((), "zeros", aggregation="mean", name="value")
 
     def update_state(self, y_true, y_pred, sample_weight=None):
         self.value.assign(3.0)
@@ -118,10 +124,11 @@ def a_checkpointer_restores_the_optimizer(folder):
     x = np.random.default_rng(hvd.rank()).normal(size=(4, 2))
     for number, kinds in enumerate([keras.optimizers, keras.optimizers.legacy][: 1 + IS_KERAS2]):
         states = []
-        for start in range(2):
+        for _ in range(2):
             model = linear()
-            model.compile(hvd.DistributedOptimizer(kinds.Adam(0.1 + start)), "mse")
-            with Checkpointer(folder / str(number)).track(model=model) as checkpoint:
+            model.compile(hvd.DistributedOptimizer(kinds.Adam(0.1)), "mse")
+            checkpoint = Checkpointer(folder / str(number), may_change=["model"])
+            with checkpoint.track(model=model):
                 if checkpoint.restore() is None:
                     saves = hvd.callbacks.CheckpointCallback(checkpoint)
                     model.fit(x, x[:, 0], 2, verbose=0, callbacks=[saves])

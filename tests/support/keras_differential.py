@@ -239,7 +239,7 @@ def another_fit_is_refused():
     faster = Case(optimizer=lambda: optimizers.SGD(0.3, momentum=0.9), epochs=2)
     others = [
         (Case(epochs=1), Case(data=fold, epochs=1), "other data"),
-        (Case(epochs=1), faster, "learning_rate of the optimizer was 0.2"),
+        (Case(epochs=1), faster, "optimizer.learning_rate from 0.2"),
         (Case(model=dropping(0.1)), Case(model=dropping(0.2)), "rate of layer . was 0.1"),
         (Case(data=sequence(0)), Case(data=sequence(1)), "other data"),
         (Case(model=regularized(0.1)), Case(model=regularized(0.2)), "l2 of kernel_regularizer"),

@@ -36,7 +36,8 @@ model = keras.Sequential(
 )
 model.compile(keras.optimizers.Adam(0.01), "mse")
 x = np.random.default_rng(0).normal(size=(8, 6)).astype("float32")
-with Checkpointer(folder, every_steps=2).track(model=model) as checkpoint:
+checkpoint = Checkpointer(folder, every_steps=2, may_change=["positional", "plan.json"])
+with checkpoint.track(model=model):
     done = checkpoint.restore() or 0
     saves = hvd.callbacks.CheckpointCallback(checkpoint, done)
     model.fit(x, x[:, :1], 4, epochs, 0, [saves], shuffle=False, initial_epoch=done // 2)
