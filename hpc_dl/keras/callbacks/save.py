@@ -324,6 +324,7 @@ class _StepReporter(Callback):
                 self._is_partial = True
             elif length == steps and not self._checkpoint.shares_samples:
                 self._done -= done  # The epoch is repeated, and must not be counted twice.
+                self._checkpoint._omissions.allow_repeat(done)
             if self._rate is not None:  # `LearningRateScheduler` has seen this epoch begin before.
                 learning_rate_variable(self.model.optimizer).assign(self._rate)
         for callback in self._others:

@@ -38,7 +38,7 @@ def run(folder: Path, package: str, mode: str, timeout: float, *cases: str, rank
 @pytest.mark.parametrize(
     ("package", "cases"),
     [
-        ("torch", ["attributes"]),
+        ("torch", ["attributes", "a_script_may_restore_by_itself"]),
         pytest.param("jax", ["dropout in one epoch"], marks=pytest.mark.slow),
         pytest.param("tf_keras", ["repeated dataset", "unknown length"], marks=pytest.mark.slow),
     ],
