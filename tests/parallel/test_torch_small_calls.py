@@ -103,6 +103,15 @@ def test_errors_name_a_tensor_within_a_bucket(calls):
         hvd.broadcast_parameters({"a": numbers, "b": numbers.conj()})
 
 
+@pytest.mark.parametrize("size", [2, 1 << 20])
+def test_a_refused_tensor_leaves_no_other_broadcast_in_flight(size, calls):
+    numbers = torch.full((size,), hvd.rank() + 1, dtype=torch.complex64)
+    with pytest.raises(UnsupportedError, match="'b'"):
+        hvd.broadcast_parameters({"a": numbers, "b": numbers.clone().conj()})
+    assert calls.count("Bcast") == 1
+    assert (numbers == 1).all()
+
+
 def test_an_optimizers_state_is_broadcast_together(calls):
     model = nn.Sequential(*[nn.Linear(2, 2) for _ in range(20)])
     optimizer = torch.optim.Adam(model.parameters())
