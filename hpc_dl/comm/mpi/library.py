@@ -7,13 +7,21 @@ what a script computes, so the package stays listed only if the script imports i
 Import ``MPI`` from this module everywhere in hpc_dl.
 """
 
+import os
 import sys
 
+from hpc_dl.comm.mpi.one_start import record_start, refuse_second_start
 from hpc_dl.core.import_hooks import when_imported
 
 _was_imported = "mpi4py" in sys.modules
 
+if "mpi4py.MPI" not in sys.modules:  # The import initializes MPI.
+    refuse_second_start(os.environ)
+
 from mpi4py import MPI as MPI  # noqa: E402
+
+if MPI.Is_initialized() and not MPI.Is_finalized() and MPI.COMM_WORLD.size > 1:
+    record_start(os.environ)
 
 VERSION: str = sys.modules["mpi4py"].__version__
 

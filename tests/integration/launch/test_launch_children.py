@@ -88,6 +88,19 @@ def test_a_child_joins_instead_of_a_script_that_has_not(launch: Launch) -> None:
     assert sorted(done.out.splitlines()) == ["[0] child of 2", "[1] child of 2"], done.err
 
 
+@pytest.mark.parametrize("second", ["world.init_framework()", "child()"])
+def test_a_rank_cannot_initialize_mpi_in_a_second_process(launch: Launch, second: str) -> None:
+    done = launch(f"{CHILD}child()\n{second}")
+    assert done.code != 0
+    assert "another program has already initialized MPI as rank" in done.err
+    assert "finds no MPI library" not in done.err
+
+
+def test_a_single_rank_may_run_several_programs(launch: Launch) -> None:
+    done = launch(f"{CHILD}child()\nchild()", ranks=1)
+    assert (done.code, done.out.count("child of 1")) == (0, 2), done.err
+
+
 def test_a_child_of_a_rank_is_alone(launch: Launch) -> None:
     done = launch(f"{CHILD}world.init_framework()\nif RANK == 1: child()")
     assert (done.code, done.out) == (0, "[1] child of 1\n"), done.err
