@@ -210,7 +210,8 @@ def test_a_failed_monitor_does_not_end_the_job(start: Start, number: int) -> Non
 
 #: Waiting for this lock is one native call that keeps a core busy, and touches no memory.
 SPIN_LOCK = """
-import ctypes, mmap
+import ctypes, mmap, warnings
+warnings.filterwarnings("ignore", "This process .* is multi-threaded")
 def locked_for(seconds):
     lock, libc = ctypes.byref(ctypes.c_int.from_buffer(mmap.mmap(-1, 4))), ctypes.CDLL(None)
     libc.pthread_spin_init(lock, 1); libc.pthread_spin_lock(lock)
