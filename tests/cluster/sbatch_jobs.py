@@ -235,7 +235,7 @@ class Job:
         self.wait_for_end()
         shown = self.cluster.slurm("scontrol", "show", "job", self.id)
         found = re.findall(r"\b(?:JobState|Restarts)=(\w+)", shown)
-        assert found == [state, str(requeues)], f"{self.folder.name}: {self.log}"
+        assert found == [state, str(requeues)], f"{self.folder.name}: {found}: {self.log}"
 
     def weights(self, comm: str = "mpi") -> str:
         (digest,) = re.findall(rf"weights (\w+) on 2 ranks over {comm}", self.log)

@@ -31,7 +31,7 @@ class Script(NamedTuple):
 def write_plan(scripts: Mapping[str, Script]) -> Path:
     """Write what this program takes as its argument."""
     (folder, _), *_ = scripts.values()
-    plan = folder / "plan.json"
+    plan = folder / "plan.txt"  # A JSON file would count as the scripts' configuration.
     plan.write_text(
         json.dumps([(n, str(s.folder), [str(w) for w in s.words]) for n, s in scripts.items()])
     )

@@ -233,6 +233,8 @@ def _remove_and_install(group: str, index: int, module: str, target: str) -> Non
     else:  # An instance may take the attribute from its class.
         delattr(owner if name in vars(owner) else type(owner), name)
     patch = _declare(group)[index]
+    if patch.only_if and not patch.only_if():  # as in a version that needs no patch
+        return
     patch.is_installed, patch.problems, patch.modules = False, {}, [module]
     patch.apply = lambda *_: sys.exit("the patch was applied")
     patch.install()
@@ -261,6 +263,8 @@ def removed(group: str) -> dict[str, bool]:
     for index, module, target in json.loads(Path("targets").read_text()):
         if target.endswith(".get_config"):  # Keras itself refuses a layer without it.
             continue
+        if group == "trainers" and target.endswith(":register_optimizer_step_post_hook"):
+            continue  # This function is public, and hpc_dl.torch imports it.
         locate(module, target)  # Import it once, rather than in each fork.
         child = _fork(_remove_and_install, group, index, module, target)
         found[f"{index} {module} {target}"] = _succeeds(child)

@@ -59,13 +59,16 @@ with Checkpointer(folder).track(model=model) as checkpoint:
     checkpoint.save(options.steps)
 print(f"the submitted code went from step {done} to", model.steps.astype(int).tolist())
 """
-#: Slurm knows one job, whose script and state are files beside these programs.
+#: Slurm knows only the last job, whose ID, script and state are files beside these programs.
 PROGRAMS = {
     "sbatch": """
 for script do :; done
-cp "$script" "$BIN/script" && env -0 >"$BIN/environment" && echo PENDING >"$BIN/state" && echo 1""",
+job=$(cat "$BIN/job")
+if [ -e "$BIN/script" ]; then job=$((job + 1)); fi
+cp "$script" "$BIN/script" && env -0 >"$BIN/environment" && echo PENDING >"$BIN/state" || exit
+echo "$job" | tee "$BIN/job\"""",
     "scontrol": """
-case "$*" in *"show job "*) echo "JobId=1 JobState=$(cat "$BIN/state")" ;; esac""",
+case "$*" in *"show job "*) echo "JobId=$(cat "$BIN/job") JobState=$(cat "$BIN/state")" ;; esac""",
     "squeue": 'case "$*" in *%L*) echo UNLIMITED ;; esac',
     "scancel": "",
     "sinfo": "",
@@ -87,6 +90,7 @@ class Project:
         for name, text in PROGRAMS.items():
             (self.bin / name).write_text(f'#!/bin/sh\nBIN=$(dirname "$0")\n{text}\n')
             (self.bin / name).chmod(0o755)
+        (self.bin / "job").write_text("1\n")
 
     def unpack(self, release: str) -> None:
         """Create the project and the queued job of a release."""
@@ -98,7 +102,7 @@ class Project:
         """Run the queued job to its end, and return its output."""
         entries = (self.bin / "environment").read_text().split("\0")
         environment = dict(entry.split("=", 1) for entry in entries if entry) | {
-            "SLURM_JOB_ID": "1",
+            "SLURM_JOB_ID": (self.bin / "job").read_text().strip(),
             "SLURM_JOB_NAME": "a",
             "SLURM_JOB_NODELIST": "localhost",
             "SLURM_NTASKS": "1",

@@ -76,7 +76,7 @@ class Users:
         """Run a command as `start` does, check its exit code, and return its output."""
         with self.start(user, *command, umask=umask, **variables) as process:
             output = process.communicate()[0]
-        assert process.returncode == code, output
+        assert process.returncode == code, f"exit code {process.returncode}: {output}"
         return output
 
     def readable_with(self, user: str, text: str) -> list[str]:

@@ -36,7 +36,7 @@ model = keras.Sequential(
 )
 model.compile(keras.optimizers.Adam(0.01), "mse")
 x = np.random.default_rng(0).normal(size=(8, 6)).astype("float32")
-checkpoint = Checkpointer(folder, every_steps=2, may_change=["positional", "plan.json"])
+checkpoint = Checkpointer(folder, every_steps=2, may_change=["positional"])
 with checkpoint.track(model=model):
     done = checkpoint.restore() or 0
     saves = hvd.callbacks.CheckpointCallback(checkpoint, done)
