@@ -1,5 +1,6 @@
 """The checks of a rehearsal: what a script can get wrong although its weights resume exactly."""
 
+import itertools
 import math
 import os
 from collections import defaultdict
@@ -225,16 +226,19 @@ def check_variables(first: Record, resumes: dict[int, Record]) -> Check:
     """
     lost: dict[str, tuple[Variable, str]] = {}
     is_tested = False
+    obstacle = "no resume followed the end of an epoch; give the script a few short epochs"
     for saved, second in sorted(resumes.items()):
         if not second.steps:
             continue
         step = first.steps[saved]
         stage = [x for x in first.steps if x.stage == step.stage]
-        # A loop that counts only steps has no epochs, and may validate at any time.
-        is_tested |= _epoch(stage[0]) != _epoch(step) or not _epoch(step)
+        if _follows_epoch_callbacks(stage, first.steps[saved - 1], step):
+            obstacle = "the resume began with an epoch's last step; change the steps per epoch"
+        else:
+            # A loop that counts only steps has no epochs, and may validate at any time.
+            is_tested |= _epoch(stage[0]) != _epoch(step) or not _epoch(step)
         lost |= dict(_started_over(stage, step, second.steps[0]))
     if not lost:
-        obstacle = "no resume followed the end of an epoch; give the script a few short epochs"
         return Check(VARIABLES, obstacle="" if is_tested else obstacle)
     lines = [_describe_loss(variable, expected) for variable, expected in lost.values()]
     remedy = _KEEP_VARIABLES.get(first.steps[-1].loop, _TRACK_VARIABLES)
@@ -251,6 +255,15 @@ def _describe_loss(variable: Variable, expected: str) -> str:
 
 def _epoch(step: Step) -> list[str]:
     return [x.text for path, x in step.state.items() if "epoch" in path.split("/")]
+
+
+def _follows_epoch_callbacks(stage: list[Step], previous: Step, step: Step) -> bool:
+    """Return whether a step is recorded after ``on_epoch_end``, unlike the first of its stage.
+
+    A variable that has started over may then have left its initial value already.
+    """
+    has_longer_epochs = any(_epoch(a) == _epoch(b) for a, b in itertools.pairwise(stage))
+    return step.loop == Loop.KERAS and has_longer_epochs and _epoch(previous) != _epoch(step)
 
 
 def _started_over(

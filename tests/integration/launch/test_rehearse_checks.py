@@ -284,8 +284,10 @@ def test_the_first_examples_pass(rehearse, example):
 
 
 @pytest.mark.slow
-def test_mistakes_in_keras(rehearse):
-    script = """
+@pytest.mark.parametrize(("batch", "variables"), [(10, "FAILED"), (8, "not tested")])
+def test_mistakes_in_keras(rehearse, batch, variables):
+    """With batches of 8, the step after the resume is the last of an epoch."""
+    script = f"""
 import keras, numpy as np
 import hpc_dl.keras as hvd
 
@@ -297,7 +299,7 @@ model.compile("sgd", "mse")
 losses = []
 note = keras.callbacks.LambdaCallback(on_epoch_end=lambda epoch, logs: losses.append(epoch))
 saves = hvd.callbacks.CheckpointCallback("checkpoints")
-hvd.fit(model, x, x[:, 0], 8, 4, 0, [note, saves], validation_split=0.25)
+hvd.fit(model, x, x[:, 0], {batch}, 4, 0, [note, saves], validation_split=0.25)
 model.evaluate(x, x[:, 0], verbose=0)
 model.evaluate(x[hvd.rank() :: 2], x[hvd.rank() :: 2, 0], verbose=0)
 for rank in range(2):
@@ -306,7 +308,7 @@ for rank in range(2):
     hvd.broadcast_object(None, rank)
 """
     _, results, findings = rehearse(script, 0, KERAS_BACKEND="torch")
-    assert results == ["passed", "FAILED", "FAILED", "FAILED", "passed", "not tested"]
+    assert results == ["passed", "FAILED", "FAILED", variables, "passed", "not tested"]
     assert findings[0].startswith(f"{line_of(script, 'model.evaluate(x[')}: each rank")
     assert "final.keras, final.h5" in findings[1]
-    assert "`losses` is a list of 0" in findings[2]
+    assert any("`losses` is a list of 0" in text for text in findings) == (variables == "FAILED")
