@@ -233,7 +233,8 @@ def _remove_and_install(group: str, index: int, module: str, target: str) -> Non
     else:  # An instance may take the attribute from its class.
         delattr(owner if name in vars(owner) else type(owner), name)
     patch = _declare(group)[index]
-    if patch.only_if and not patch.only_if():  # as in a version that needs no patch
+    if target == "CompileLoss._call_loss":  # Older Keras lacks it, and needs no patch.
+        assert not patch.only_if()
         return
     patch.is_installed, patch.problems, patch.modules = False, {}, [module]
     patch.apply = lambda *_: sys.exit("the patch was applied")
