@@ -79,8 +79,9 @@ def check_steps(runs: Runs, position: int = 0) -> None:
         assert report.contexts == [report.rank]
         for step in steady_steps(report, position):
             assert step.syncs == 0, step
-            # The loss, and the norm of each parameter and bucket (161 and 4 in ResNet-50).
-            assert step.to_host <= 4 * (1 + 161 + 4), step
+            # The loss, for the Checkpointer and for `report_loss`, and the norm of each parameter
+            # and bucket (161 and 4 in ResNet-50).
+            assert step.to_host <= 4 * (2 + 161 + 4), step
             assert step.collectives, step
 
 
