@@ -113,6 +113,8 @@ import torch
 import hpc_dl.torch as hvd
 
 def place():
+    if not hvd.is_initialized():  # as in a dataset that also works without hpc_dl
+        return 0, 1, 0, 1
     return hvd.rank(), hvd.size(), hvd.local_rank(), hvd.local_size()
 
 if IS_AT_TOP or __name__ == "__main__":
@@ -133,13 +135,14 @@ def streams(context: str, is_ours: bool, is_at_top: bool) -> str:
     return f"CONTEXT, IS_OURS, IS_AT_TOP = {context, is_ours, is_at_top}\n{STREAMS}"
 
 
-@pytest.mark.slow
 @pytest.mark.needs("torch")
 @pytest.mark.parametrize(
     "case",
     [
-        ("forkserver", False, True),
-        ("spawn", True, False),
+        ("forkserver", False, False),
+        pytest.param(("spawn", False, False), marks=pytest.mark.slow),
+        pytest.param(("forkserver", False, True), marks=pytest.mark.slow),
+        pytest.param(("spawn", True, False), marks=pytest.mark.slow),
         pytest.param(("spawn", False, True), marks=pytest.mark.slow),
         pytest.param(("forkserver", True, True), marks=pytest.mark.slow),
     ],
@@ -149,6 +152,35 @@ def test_a_loader_worker_knows_its_rank(launch: Launch, case: tuple[str, bool, b
     done = launch(streams(*case), options=("--timeout", 200))
     assert done.code == 0, done.err
     assert sorted(done.out.splitlines()) == [f"[{r}] " + 2 * str((r, 2, r, 2)) for r in (0, 1)]
+
+
+KERAS_WORKERS = """
+import keras, numpy as np
+import hpc_dl.keras as hvd
+
+if IS_AT_TOP or __name__ == "__main__":
+    hvd.init()
+
+class Places(keras.utils.PyDataset):
+    def __len__(self):
+        return 2
+
+    def __getitem__(self, index):
+        return (np.array([[hvd.rank(), hvd.size()]], "float32"),)
+
+if __name__ == "__main__":
+    model = keras.Sequential([keras.layers.Identity()])
+    print(model.predict(Places(workers=2, use_multiprocessing=True), verbose=0).tolist())
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.needs("tensorflow")
+@pytest.mark.parametrize("is_at_top", [False, True])
+def test_a_worker_of_keras_knows_its_rank(launch: Launch, is_at_top: bool) -> None:
+    done = launch(f"IS_AT_TOP = {is_at_top}\n{KERAS_WORKERS}", options=("--timeout", 200))
+    assert done.code == 0, done.err
+    assert sorted(done.out.splitlines()) == [f"[{r}] {2 * [[float(r), 2.0]]}" for r in (0, 1)]
 
 
 def run_as_child_of_rank_0(launch: Launch, folder: Path, program: str):
@@ -168,11 +200,13 @@ def run_as_child_of_rank_0(launch: Launch, folder: Path, program: str):
 
 @pytest.mark.slow
 @pytest.mark.needs("torch")
-@pytest.mark.parametrize("context", ["fork", "spawn"])
+@pytest.mark.parametrize(
+    ("context", "is_at_top"), [("fork", True), ("spawn", True), ("spawn", False)]
+)
 def test_the_workers_of_a_child_program_are_alone(
-    launch: Launch, tmp_path: Path, context: str
+    launch: Launch, tmp_path: Path, context: str, is_at_top: bool
 ) -> None:
-    done = run_as_child_of_rank_0(launch, tmp_path, streams(context, False, True))
+    done = run_as_child_of_rank_0(launch, tmp_path, streams(context, False, is_at_top))
     assert done.out == "[0] (0, 1, 0, 1)(0, 1, 0, 1)\n"
 
 
@@ -181,13 +215,14 @@ def test_the_workers_of_a_child_program_are_alone(
 def test_a_child_program_compiles_its_rank_and_size(launch: Launch, tmp_path: Path) -> None:
     program = (
         "import torch, hpc_dl.torch as hvd\n"
-        "hvd.init()\n"
         "@torch.compile(fullgraph=True, backend='eager')\n"
         "def place(x):\n"
-        "    return x * hvd.size() + hvd.rank()\n"
-        "print(place(torch.tensor(3)).item())"
+        "    return x * hvd.size() + hvd.rank() if hvd.is_initialized() else -x\n"
+        "before = place(torch.tensor(3)).item()\n"
+        "hvd.init()\n"
+        "print(before, place(torch.tensor(3)).item())"
     )
-    assert run_as_child_of_rank_0(launch, tmp_path, program).out == "[0] 3\n"
+    assert run_as_child_of_rank_0(launch, tmp_path, program).out == "[0] -3 3\n"
 
 
 @pytest.mark.slow
