@@ -62,10 +62,15 @@ class RowsWithGenerator(Rows):
         return X[index] + self.generator.random()
 
 
+def draw_globally(n):
+    """Unlike `random.randrange`, this reaches a worker without a copy of the generator."""
+    return random.randrange(n)
+
+
 class Stream(data.IterableDataset):
     """A shuffle buffer, which draws a random number for each sample."""
 
-    def __init__(self, draw=lambda n: random.randrange(n)):
+    def __init__(self, draw=draw_globally):
         self.draw = draw
 
     def __iter__(self):

@@ -143,7 +143,9 @@ def check_released_checkpoints():
     for step, left in zip(steps, (6, 4, 0), strict=True):
         with scratch() as (folder, _):
             found = {}
-            fit(case, found, "hpc_dl", [CheckpointCallback(copy_step(step, folder))])
+            # Another script has saved them.
+            resume = CheckpointCallback(copy_step(step, folder), may_change=["script"])
+            fit(case, found, "hpc_dl", [resume])
         batches = [key for key in found if key[0] == "batch"]
         assert len(batches) == left
         for key in ("weights", "end", *batches):

@@ -91,6 +91,6 @@ def test_they_do_with_the_pretrained_model(tmp_path: Path) -> None:
     scripts = {way: Script(tmp_path, [DISTILGPT2, "--how", way, "--steps", 4]) for way in WAYS}
     said = in_turn.run(scripts, 2, 4 * TIMEOUT)
     expected = losses(said["loop"])
-    assert expected[0] > expected[-1]
+    assert max(expected) < 7  # Random weights would give 10.8.
     for way in WAYS[1:]:
         assert losses(said[way]) == pytest.approx(expected, abs=2e-3), said[way]
