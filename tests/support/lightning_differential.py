@@ -143,8 +143,8 @@ def check_released_checkpoints():
     for step, left in zip(steps, (6, 4, 0), strict=True):
         with scratch() as (folder, _):
             found = {}
-            # Another script has saved them.
-            resume = CheckpointCallback(copy_step(step, folder), may_change=["script"])
+            # Another script has saved them, without arguments.
+            resume = CheckpointCallback(copy_step(step, folder), may_change=["script", "positional"])
             fit(case, found, "hpc_dl", [resume])
         batches = [key for key in found if key[0] == "batch"]
         assert len(batches) == left
