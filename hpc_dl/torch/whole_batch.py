@@ -133,7 +133,10 @@ class _DeviceSum(torch.autograd.Function):
     @staticmethod
     @inlined
     def forward(ctx: Any, x: Tensor) -> Tensor:
-        return allreduce(x, op=Op.SUM)
+        total = allreduce(x, op=Op.SUM)
+        # In torch 2.11, a compiled function gets zero gradients if it returns an alias of one of
+        # its intermediate values (pytorch/pytorch#180642). Inductor removes the copy.
+        return total.clone() if is_dynamo_compiling() else total
 
     @staticmethod
     @inlined
