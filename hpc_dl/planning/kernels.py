@@ -13,15 +13,16 @@ from hpc_dl.sync.reducer import BucketPlan
 #: The timed runs per exchange. Messages depend on the world size, so each size is measured.
 RUNS = 3
 #: The microseconds that an H200 took for a bucket of ``GPU_BUCKET_BYTES``, as one of eight ranks,
-#: with the eager kernels of 0.7.0. ``benchmarks/gpu.py codecs`` measures them. Other quantizers are
-#: priced as ``int8``, and the remaining compressors are measured on the CPU.
+#: with compiled codecs. ``benchmarks/gpu.py codecs`` measures them. Other quantizers are priced as
+#: ``int8``, and the remaining compressors are measured on the CPU.
 GPU_MICROSECONDS = {
     "cast": 35,
-    "fp8": 448,
-    "int8": 782,
-    "onebit": 849,
-    "topk": 604,
-    "powersgd": 470,
+    "fp8": 59,
+    "int8": 61,
+    "int4": 89,
+    "onebit": 97,
+    "topk": 502,
+    "powersgd": 372,
     "eden": 1801,
 }
 GPU_BUCKET_BYTES = 25 << 20

@@ -10,6 +10,7 @@ from torch_training import equal_on_all_ranks, furthest
 
 import hpc_dl.torch as hvd
 from hpc_dl.compress import Unit, make, unchecked
+from hpc_dl.sync.auto.cost import SimulatedCommunicator
 from hpc_dl.sync.exchange import blocks, make_exchange, precompile
 from hpc_dl.world import current
 
@@ -84,7 +85,8 @@ def test_compiled_codecs_train_as_the_host_does(spec, device, monkeypatch, caplo
     original = blocks.BlockExchange._average
 
     def average(self, *args):
-        calls.append(self.phases.encode.func.__name__)
+        if not isinstance(self.comm, SimulatedCommunicator):  # as for the test buckets
+            calls.append(self.phases.encode.func.__name__)
         return original(self, *args)
 
     monkeypatch.setattr(blocks.BlockExchange, "_average", average)

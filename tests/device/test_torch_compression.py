@@ -167,6 +167,13 @@ def test_the_temporaries_of_eden_stay_under_four_buckets(measured, device):
 
 def test_two_phases_of_a_torch_codec_stay_on_the_device(device, counted, monkeypatch):
     monkeypatch.setattr("hpc_dl.sync.exchange.tensor_layout.prefers_two_phases", lambda *_: True)
+
+    def first_largest(x, count, sorted):
+        indices = x.sort(descending=True, stable=True).indices[:, :count]
+        return SimpleNamespace(indices=indices)
+
+    # The second phase selects among sums of a few levels, and topk() breaks ties by the device.
+    monkeypatch.setattr(torch.Tensor, "topk", first_largest)
     spec = unchecked(ChunkedTopK())
     training = Training(spec, device).take(range(WARMUP))
     with counted() as c:

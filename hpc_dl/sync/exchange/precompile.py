@@ -29,7 +29,7 @@ log = logging.getLogger("hpc_dl.compress")
 
 #: ``1`` or ``0`` turns compilation on or off.
 VARIABLE = "HPC_DL_COMPILE_CODECS"
-DEFAULT = "0"
+DEFAULT = "1"
 #: The device types for which codecs are compiled. ROCm's is also ``cuda``.
 DEVICE_TYPES = ("cuda",)
 #: The fraction of test values that may differ by more than rounding. A fused sum has another
