@@ -144,12 +144,15 @@ def check_released_checkpoints():
         with scratch() as (folder, _):
             found = {}
             # Another script has saved them, without arguments.
-            resume = CheckpointCallback(copy_step(step, folder), may_change=["script", "positional"])
+            changes = ["script", "positional"]
+            resume = CheckpointCallback(copy_step(step, folder), may_change=changes)
             fit(case, found, "hpc_dl", [resume])
         batches = [key for key in found if key[0] == "batch"]
         assert len(batches) == left
         for key in ("weights", "end", *batches):
-            assert_close(found[key], expected[key])
+            # Another machine has taken the first steps, and a batch norm over two samples
+            # amplifies its rounding.
+            torch.testing.assert_close(found[key], expected[key], rtol=1e-3, atol=1e-3)
 
 
 def assert_close(found, expected):

@@ -61,14 +61,18 @@ def test_random_kills_do_not_change_the_weights(kind: tuple[str, str], tmp_path:
     random.seed("-".join(kind))
     straight = run(kind, tmp_path / "straight")
     assert straight.code == 0, straight.said
+    seconds = straight.seconds
     kills = runs = 0
     while kills < KILLS:
         runs += 1
         assert runs <= kills + KILLS, "the kills do not reach the ranks"
         folder = tmp_path / f"run-{runs}"
+        earlier_kills = kills
         while not (folder / "summary.json").exists():
-            after = random.uniform(0.2, 1.0) * straight.seconds if kills < KILLS else None
+            after = random.uniform(0.2, 1.0) * seconds if kills < KILLS else None
             ended = run(kind, folder, after)
             assert ended.code in (0, 128 + signal.SIGKILL), ended.said
             kills += ended.code != 0
+        if kills == earlier_kills:  # The machine may have become less busy since the first run.
+            seconds = ended.seconds
         assert digest(folder) == digest(tmp_path / "straight")
