@@ -402,11 +402,6 @@ def state_of_parent(environ: Mapping[str, str]) -> str:
     return ""
 
 
-def pid_of_rank(environ: Mapping[str, str]) -> int:
-    """Return the pid of the rank that ``mark_rank`` has marked, or 0 if there is none."""
-    return int(environ.get(RANK_PROCESS, "0").split()[0])
-
-
 def _launcher_connection(environ: Mapping[str, str]) -> str:
     """Return an identifier of this process's connection to Hydra; empty if there is none.
 

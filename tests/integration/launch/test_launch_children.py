@@ -154,6 +154,19 @@ def test_a_loader_worker_knows_its_rank(launch: Launch, case: tuple[str, bool, b
     assert sorted(done.out.splitlines()) == [f"[{r}] " + 2 * str((r, 2, r, 2)) for r in (0, 1)]
 
 
+@pytest.mark.needs("torch")
+def test_a_worker_knows_its_rank_if_the_fork_server_is_older_than_init(launch: Launch) -> None:
+    preprocessing = (
+        "if __name__ == '__main__':\n"
+        "    from multiprocessing import get_context\n"
+        "    with get_context('forkserver').Pool(1) as pool:\n"
+        "        pool.apply(int)\n"
+    )
+    done = launch(preprocessing + streams("forkserver", False, False), options=("--timeout", 200))
+    assert done.code == 0, done.err
+    assert sorted(done.out.splitlines()) == [f"[{r}] " + 2 * str((r, 2, r, 2)) for r in (0, 1)]
+
+
 KERAS_WORKERS = """
 import keras, numpy as np
 import hpc_dl.keras as hvd
