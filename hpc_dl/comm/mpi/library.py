@@ -43,7 +43,7 @@ if _marker and "mpi4py.MPI" not in sys.modules and os.path.exists(_marker):
 
 from mpi4py import MPI as MPI  # noqa: E402
 
-if _marker and MPI.Is_initialized() and not MPI.Is_finalized() and MPI.COMM_WORLD.size > 1:
+if _marker and MPI.Is_initialized() and not MPI.Is_finalized():
     with suppress(OSError):  # A container may not see the directory.
         _marker.touch()
 

@@ -99,6 +99,8 @@ def test_a_rank_cannot_initialize_mpi_in_a_second_process(launch: Launch, second
 def test_a_single_rank_may_run_several_programs(launch: Launch) -> None:
     done = launch(f"{CHILD}child()\nchild()", ranks=1)
     assert (done.code, done.out.count("child of 1")) == (0, 2), done.err
+    assert done.err.count("using MPI") == 1, done.err  # A second start of MPI can hang.
+    assert "running on 1 rank (one rank needs no MPI: another program" in done.err
 
 
 def test_a_child_of_a_rank_is_alone(launch: Launch) -> None:
