@@ -264,7 +264,7 @@ def test_counting_continues_from_the_last_number(folder):
 def test_a_loop_that_only_saves_resumes_from_its_newest_save(folder):
     seen = []
     for stop in (2, 4):
-        loader = hvd.DataLoader(range(8))
+        loader = hvd.DataLoader(range(4 * hvd.size()))
         with Checkpointer(folder).track(loader=loader) as checkpoint:
             checkpoint.restore()
             for epoch in loader.epochs(stop):
