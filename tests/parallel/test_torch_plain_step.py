@@ -520,6 +520,8 @@ def test_python_calls_do_not_depend_on_the_number_of_gradients(compression, devi
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("hpc_dl.torch.sync.buckets.DEVICE_BUCKET_BYTES", 1 << 20)
+        # How many timed steps have completed depends on the pace of the device.
+        patch.setattr("hpc_dl.torch.sync.device_clock.DeviceClock._report", lambda *_: None)
         few = calls(4)
         many = calls(40)
     assert many == few
