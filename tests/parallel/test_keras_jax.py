@@ -18,7 +18,7 @@ import hpc_dl.keras as hvd
 from hpc_dl.errors import MismatchError, ReplicaDivergenceError, UnsupportedError
 from hpc_dl.health import probe
 from hpc_dl.keras.jax import step as global_step
-from hpc_dl.world import Group
+from hpc_dl.world import Group, reports
 
 pytestmark = [pytest.mark.slow, pytest.mark.ranks(2, backend="jax")]
 
@@ -155,6 +155,7 @@ def test_the_callbacks_neither_read_nor_assign_the_state_in_each_step(monkeypatc
         keras.callbacks.EarlyStopping("loss"),
     ]
     net.fit(*shard(0, 40 * hvd.size()), batch_size=2, verbose=0, callbacks=callbacks)
+    reports.close(complete=False)  # Later tests in this process have their own run directories.
     assert sum(syncs) == 1
     assert threading.current_thread() not in readers
 
